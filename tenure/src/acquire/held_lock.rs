@@ -17,6 +17,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::health::Estimate;
 use crate::base::loss::Loss;
 use crate::hold::hold::{Hold, NO_SERIAL};
+use crate::hold::holds::pending_release::ReleaseReport;
 use crate::hold::holds::releasing;
 use crate::hold::state::Granted;
 use crate::hold::terms::Terms;
@@ -45,6 +46,8 @@ enum Stage {
     Held,
     /// The hold has ended here, and still has to be released in the store.
     NeedsRelease,
+    /// The same, after a release that has certainly ended nothing.
+    ReleaseRefused,
     Done,
 }
 
@@ -121,8 +124,7 @@ impl HeldLock {
         let was_last_guard = client.sharing.leave(self.owner.as_ref(), &self.hold);
         if !was_last_guard {
             self.lost = client.holds.loss(&self.hold);
-            // Other guards keep the hold, so the store is not asked. We assume that the lock was still ours.
-            self.report_unless_lost(EventKind::Released { held: self.held_for(), was_ours: true });
+            self.report_end_of_sharing();
             return None;
         }
 
@@ -156,8 +158,10 @@ impl HeldLock {
         let reply = match reply {
             Ok(reply) => reply,
             Err(store_error) => {
-                // The stage stays `NeedsRelease`, so that `drop` repeats the release. An earlier loss matters more than
-                // the store's error.
+                if store_error.proves_no_effect() {
+                    self.stage = Stage::ReleaseRefused;
+                }
+                // `drop` repeats the release. An earlier loss matters more than the store's error.
                 self.check_not_lost()?;
                 return Err(store_error);
             }
@@ -204,6 +208,17 @@ impl HeldLock {
         }
     }
 
+    /// Other guards keep the hold, so the store is not asked. We assume that the lock was still ours.
+    fn report_end_of_sharing(&self) {
+        let released = EventKind::Released { held: self.held_for(), was_ours: true };
+        if self.owner.is_none() {
+            self.report_unless_lost(released);
+        } else if self.lost.is_none() {
+            let terms = &self.hold.shared.terms;
+            self.client.store.telemetry.report_end_of_reentry(&terms.key, terms.permits, released);
+        }
+    }
+
     /// The hold, which nobody renews or releases from now on.
     pub(crate) fn into_hold(mut self) -> Hold {
         self.begin_release();
@@ -215,18 +230,19 @@ impl HeldLock {
 
 impl Drop for HeldLock {
     fn drop(&mut self) {
-        // A call of `release` that has failed or was cancelled may have reached the store.
-        let sends = u8::from(self.stage == Stage::NeedsRelease);
+        // A call of `release` that got no reply or was cancelled may have reached the store.
+        let may_have_arrived = self.stage == Stage::NeedsRelease;
         if self.stage == Stage::Held {
             // `release_hold` builds its own operation.
             let _unused_op = self.begin_release();
         }
 
         // If `max_hold` has ended the hold, its release has begun already.
-        if self.stage == Stage::NeedsRelease && self.lost != Some(Loss::MaxHold) {
+        if matches!(self.stage, Stage::NeedsRelease | Stage::ReleaseRefused) && self.lost != Some(Loss::MaxHold) {
             // A hold whose loss was reported is not also reported as released.
-            let held_for_to_report = if self.lost.is_none() { Some(self.held_for()) } else { None };
-            releasing::release_hold(&self.client.holds, &self.hold, held_for_to_report, self.span.clone(), sends);
+            let report =
+                if self.lost.is_none() { ReleaseReport::End { held: self.held_for() } } else { ReleaseReport::Nothing };
+            releasing::release_hold(&self.client.holds, &self.hold, report, self.span.clone(), may_have_arrived);
         }
     }
 }

@@ -15,6 +15,7 @@
 //! | the process keeps a released lock (`keep_for`) | `hold/holds/passing.rs` |
 //! | other libraries need to find the lock free | `local_queue/pause.rs` |
 //! | the store fails | `outage.rs` |
+//! | a wait may be a deadlock | `long_waits.rs` |
 //! | a request could overtake a release of the same client | `own_releases.rs` |
 //! | the client is closed; the release of a lease got no reply | `closing.rs`, `unanswered.rs` |
 
@@ -23,6 +24,7 @@ use std::time::Duration;
 
 use crate::acquire::closing::Closing;
 use crate::acquire::local_queue::LocalQueue;
+use crate::acquire::long_waits::LongWaits;
 use crate::acquire::sharing::Sharing;
 use crate::acquire::unanswered::UnansweredReleases;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -33,6 +35,7 @@ mod closing;
 mod exchange;
 pub(crate) mod held_lock;
 pub(crate) mod local_queue;
+mod long_waits;
 pub(crate) mod outage;
 mod own_releases;
 mod report;
@@ -55,6 +58,7 @@ pub(crate) struct ClientCore {
     pub(crate) sharing: Sharing,
     pub(crate) unanswered: UnansweredReleases,
     pub(crate) closing: Closing,
+    long_waits: LongWaits,
 }
 
 impl ClientCore {
@@ -69,6 +73,7 @@ impl ClientCore {
             sharing: Sharing::default(),
             unanswered: UnansweredReleases::default(),
             closing: Closing::default(),
+            long_waits: LongWaits::default(),
         }
     }
 

@@ -11,11 +11,15 @@ use crate::telemetry::event::EventKind;
 
 /// An outage that lasts for so long is reported.
 pub(crate) const LONG_OUTAGE: Duration = Duration::from_secs(10);
+/// A busy lock still counts as busy if the store has only been silent for less than this.
+const BRIEF_STALL: Duration = Duration::from_secs(1);
 
 /// How the store has failed the requests for a lock since its last answer. The default is a store that works.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Outage {
     failures: Option<Arc<Failures>>,
+    /// The store's last answer was that the lock is busy, and since then only timeouts have cut requests off.
+    follows_busy_answer: bool,
 }
 
 #[derive(Debug)]
@@ -28,6 +32,16 @@ struct Failures {
 }
 
 impl Outage {
+    /// A store that works, and has just found the lock busy.
+    pub(crate) fn after_busy_answer() -> Self {
+        Self { failures: None, follows_busy_answer: true }
+    }
+
+    /// Whether the holder is probably still at work, so that a fallback must not begin beside it.
+    pub(crate) fn is_brief_stall(&self, now: Moment) -> bool {
+        self.follows_busy_answer && self.lasted(now) < BRIEF_STALL
+    }
+
     /// For how long the store has failed; zero if it works.
     pub(crate) fn lasted(&self, now: Moment) -> Duration {
         self.failures.as_ref().map_or(Duration::ZERO, |failures| now - failures.since)
@@ -40,16 +54,29 @@ impl Outage {
 
     /// Continues the outage that other tasks have met, unless this task has met one itself.
     pub(crate) fn inherit(&mut self, of_others: Self) {
-        if self.failures.is_none() {
+        let has_news = of_others.failures.is_some() || of_others.follows_busy_answer;
+        if self.failures.is_none() && has_news {
             *self = of_others;
         }
     }
 
     /// Adds the failure of a request that was sent at `sent`. Returns an event if the outage has just become a long
     /// one.
-    pub(crate) fn add(&mut self, error: &Error, sent: Moment, now: Moment) -> Option<EventKind> {
-        let since = self.failures.as_ref().map_or(sent, |failures| failures.since);
-        let was_long = self.failures.as_ref().is_some_and(|failures| failures.last_at - since >= LONG_OUTAGE);
+    pub(crate) fn add_failure(&mut self, error: &Error, sent: Moment, now: Moment) -> Option<EventKind> {
+        self.follows_busy_answer = false;
+        self.add(error, sent, now)
+    }
+
+    /// The same for a request that the task's timeout has cut off. Its error only says that no answer came, so an
+    /// earlier error of the outage says more about the cause.
+    pub(crate) fn add_cut_off(&mut self, error: &Error, sent: Moment, now: Moment) -> Option<EventKind> {
+        let cause = self.last_error().unwrap_or(error).clone();
+        self.add(&cause, sent, now)
+    }
+
+    fn add(&mut self, error: &Error, sent: Moment, now: Moment) -> Option<EventKind> {
+        let since = self.failures.as_ref().map_or(sent, |failures| failures.since.min(sent));
+        let was_long = self.failures.as_ref().is_some_and(|failures| failures.last_at - failures.since >= LONG_OUTAGE);
         self.failures = Some(Arc::new(Failures { since, last_at: now, last_error: error.clone() }));
 
         let lasted = now - since;

@@ -16,6 +16,7 @@ pub(crate) struct Report<'a> {
     request: &'a Request,
     pub(crate) begun: Moment,
     is_waiting: bool,
+    is_queued: bool,
     is_over: bool,
     span: LockSpan,
 }
@@ -24,19 +25,27 @@ impl<'a> Report<'a> {
     pub(crate) fn begin(store: &'a ClientStore, request: &'a Request) -> Self {
         let begun = store.env.now();
         let span = LockSpan::begin(request.key(), request.terms.permits, store.kind);
-        Self { store, request, begun, is_waiting: false, is_over: false, span }
+        Self { store, request, begun, is_waiting: false, is_queued: false, is_over: false, span }
     }
 
     pub(crate) fn span(&self) -> Trace {
         self.span.span.clone()
     }
 
-    /// Reports that the task waits. Only the first call counts.
+    /// Reports that the task waits in a queue. Only the first call counts.
     pub(crate) fn waiting(&mut self, ahead: u32) {
+        self.count_as_waiting();
+        if !self.is_queued {
+            self.is_queued = true;
+            self.event(EventKind::Waiting { ahead });
+        }
+    }
+
+    /// Counts the task as waiting, also if it only waits for the store to come back.
+    pub(crate) fn count_as_waiting(&mut self) {
         if !self.is_waiting {
             self.is_waiting = true;
             self.add_to_waiting_gauge(1);
-            self.event(EventKind::Waiting { ahead });
         }
     }
 

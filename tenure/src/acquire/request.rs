@@ -33,6 +33,7 @@ pub(crate) struct Request {
     pub(crate) may_pass_on: bool,
     /// Another process may be keeping the lock (`keep_for`) although nobody uses it.
     pub(crate) may_be_kept: bool,
+    pub(crate) warns_of_long_wait: bool,
 }
 
 /// Makes the delays between the attempts of one wait, after which it gives up.
@@ -95,6 +96,7 @@ impl Request {
             local_queue: _,
             may_pass_on: _,
             may_be_kept: _,
+            warns_of_long_wait: _,
         } = self;
         // The callers of `is_like` compare the key and the permits themselves.
         let Terms { key: _, permits: _, ttl, max_hold, renewal, op_timeout, keep_for_micros } = terms.as_ref();

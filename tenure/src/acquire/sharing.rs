@@ -69,10 +69,19 @@ impl Sharing {
     }
 
     /// Lets later guards share a hold that the store granted.
-    pub(crate) fn add_hold(&self, request: &Arc<Request>, hold: &Hold) {
-        let Some(group) = group_of(request) else { return };
-        let entry = Entry { request: request.clone(), hold: hold.clone(), guards: 1 };
-        self.groups.lock().entry(group).or_insert_with(|| Vec::with_capacity(1)).push(entry);
+    ///
+    /// # Errors
+    ///
+    /// As [`enter`](Self::enter).
+    pub(crate) fn add_hold(&self, request: &Arc<Request>, hold: &Hold) -> Result<()> {
+        let Some(group) = group_of(request) else { return Ok(()) };
+        let mut groups = self.groups.lock();
+        let entries = groups.entry(group).or_insert_with(|| Vec::with_capacity(1));
+        if request.owner.is_some() {
+            check_reentry_limit(entries, request, hold.since)?;
+        }
+        entries.push(Entry { request: request.clone(), hold: hold.clone(), guards: 1 });
+        Ok(())
     }
 
     /// Removes a guard. Returns true if no other guard has its hold: the guard was the last one, or the hold is not
@@ -113,13 +122,15 @@ fn group_of(request: &Request) -> Option<Group> {
     }
 }
 
+/// Fails if the owner of these holds has as many guards as it may have.
+fn check_reentry_limit(entries: &[Entry], request: &Request, now: Moment) -> Result<()> {
+    let guards: u32 = entries.iter().filter(|entry| entry.hold.is_held(now)).map(|entry| entry.guards).sum();
+    if guards >= request.reentry_limit { Err(request.refused(Refusal::OwnerLimit)) } else { Ok(()) }
+}
+
 /// Adds a guard to the first of the owner's holds that serves the request. It fails if the owner has too many guards.
 fn enter_as_owner(entries: &mut [Entry], request: &Request, now: Moment) -> Result<Option<Hold>> {
-    let guards: u32 = entries.iter().filter(|entry| entry.hold.is_held(now)).map(|entry| entry.guards).sum();
-    if guards >= request.reentry_limit {
-        return Err(request.refused(Refusal::OwnerLimit));
-    }
-
+    check_reentry_limit(entries, request, now)?;
     let Some(entry) = entries.iter_mut().find(|entry| entry.serves(request, now)) else { return Ok(None) };
     entry.guards += 1;
     Ok(Some(entry.hold.clone()))

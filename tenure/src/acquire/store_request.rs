@@ -34,7 +34,7 @@ use crate::base::env::{self, Moment, NEVER, Started, Trace};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::margin::certain_until;
 use crate::hold::holds::Holds;
-use crate::hold::holds::pending_release::PendingRelease;
+use crate::hold::holds::pending_release::{PendingRelease, ReleaseReport};
 use crate::hold::holds::releasing;
 use crate::hold::state::{ClockReading, Granted};
 use crate::record::{Op, Outcome, Release, Reply, RequestId};
@@ -94,6 +94,8 @@ pub(crate) enum Answer {
     },
     /// The store failed. Asking again may help.
     Failed(Error),
+    /// The task's own timeout came first, but a working store would have answered by then.
+    CutOff(Error),
     /// The task's own timeout came first, and the store is not to blame.
     TimedOut,
 }
@@ -140,7 +142,7 @@ impl StoreRequest {
         let Some(sent) = self.under_way_since() else { return Ok(Answer::TimedOut) };
         self.sent = sent;
         match attempt::record_unanswered_at_timeout(&self.holds.store, sent) {
-            Some(error) => Ok(Answer::Failed(error)),
+            Some(error) => Ok(Answer::CutOff(error)),
             None => Ok(Answer::TimedOut),
         }
     }
@@ -510,10 +512,10 @@ impl Drop for StoreRequest {
             // An operation that arrives late can keep the request in the store beyond `expires`. So we repeat a failed
             // release for longer.
             retry_until: now + longest_stay + terms.op_timeout,
-            held_for: None,
+            report: ReleaseReport::Nothing,
             span: self.span.clone(),
             backoff: Backoff::default(),
-            sends: 0,
+            may_have_arrived: false,
             under_way: None,
             hold: None,
         };

@@ -14,6 +14,7 @@ use std::time::Duration;
 use crate::acquire::ClientCore;
 use crate::acquire::held_lock::HeldLock;
 use crate::acquire::local_queue::{Next, Position};
+use crate::acquire::long_waits::LONG_WAIT;
 use crate::acquire::outage::Outage;
 use crate::acquire::report::Report;
 use crate::acquire::request::Request;
@@ -22,6 +23,7 @@ use crate::acquire::wait_limits::{GaveUp, NextRetry, WaitLimits};
 use crate::base::env::{Moment, NEVER, keep_unless_process_exits};
 use crate::base::error::{Error, Result};
 use crate::hold::hold::Hold;
+use crate::hold::holds::releasing;
 use crate::hold::state::Granted;
 
 /// How long another process may take to release a lock that it only keeps.
@@ -30,18 +32,21 @@ const KEPT_PAUSE: Duration = Duration::from_millis(2);
 /// operations.
 const NO_TIMEOUT: Moment = NEVER;
 
-/// Waits until the lock is granted. It gives up at `give_up_at`, or when the store has failed for `longest_outage`.
+/// Waits until the lock is granted. It gives up at `give_up_at`, or when the store has failed for `longest_outage`. If it
+/// gets no answer in time, it fails with `earlier_outage`, which the same call has met at this lock's node.
 pub(crate) async fn wait(
     client: &Arc<ClientCore>,
     request: &Arc<Request>,
     give_up_at: Moment,
     longest_outage: Option<Duration>,
+    earlier_outage: Option<&Error>,
 ) -> Result<HeldLock> {
     client.check_open()?;
     stop_if_process_exits().await?;
 
     let mut acquisition = Acquisition::new(client, request);
-    let result = acquisition.report.span().instrument(acquisition.wait(give_up_at, longest_outage)).await;
+    let result =
+        acquisition.report.span().instrument(acquisition.wait(give_up_at, longest_outage, earlier_outage)).await;
     match result {
         // The process may have begun to exit while the grant was on its way.
         Ok(held) => keep_unless_process_exits(held).await,
@@ -92,6 +97,8 @@ struct Acquisition<'a> {
     store_request: Option<Box<StoreRequest>>,
     /// The store has answered that the lock is busy.
     was_busy: bool,
+    /// The task is to warn of a long wait, and has not done so yet.
+    may_warn: bool,
     outage: Outage,
     report: Report<'a>,
 }
@@ -106,6 +113,7 @@ impl<'a> Acquisition<'a> {
             position: None,
             store_request: None,
             was_busy: false,
+            may_warn: request.warns_of_long_wait,
             outage: Outage::default(),
             report,
         }
@@ -115,14 +123,19 @@ impl<'a> Acquisition<'a> {
     ///
     /// The callers put this future into a box, and `malloc` is slower above a kilobyte. To keep that box small, the
     /// steps that only a busy lock needs get boxes of their own.
-    async fn wait(&mut self, give_up_at: Moment, longest_outage: Option<Duration>) -> Result<HeldLock> {
+    async fn wait(
+        &mut self,
+        give_up_at: Moment,
+        longest_outage: Option<Duration>,
+        earlier_outage: Option<&Error>,
+    ) -> Result<HeldLock> {
         // 1. The task may share a hold that this process has already, as the same owner or as one of many readers.
         if let Some(held) = self.join_shared_hold()? {
             return Ok(held);
         }
 
         // 2. The task queues behind the other tasks of this process. One of them may pass its hold on.
-        let mut limits = WaitLimits::new(self.request, give_up_at, longest_outage);
+        let mut limits = WaitLimits::new(self.request, give_up_at, longest_outage, earlier_outage);
         if self.request.local_queue {
             self.join_local_queue();
         }
@@ -141,10 +154,10 @@ impl<'a> Acquisition<'a> {
             let is_resting = self.ensure_store_request().rests_until().is_some();
             if !is_resting {
                 match self.ask(IfBusy::Queue, give_up_at).await? {
-                    Answer::Granted(granted) => return Ok(self.begin_hold(granted)),
+                    Answer::Granted(granted) => return self.begin_hold(granted),
                     Answer::Busy { ahead } => self.report.waiting(ahead),
                     // `ask` has recorded any failure, and the rest below decides whether the task gives up.
-                    Answer::Failed(_) | Answer::TimedOut => {}
+                    Answer::Failed(_) | Answer::CutOff(_) | Answer::TimedOut => {}
                 }
             }
             Box::pin(self.rest(&mut limits)).await?;
@@ -165,10 +178,12 @@ impl<'a> Acquisition<'a> {
             return Ok(Some(held));
         }
 
-        // Another task of this process has the mutex or asks for it, so there is no need to ask the store.
         if self.position.as_ref().is_some_and(Position::waits_behind_mutex_task) {
-            self.check_front_has_no_outage()?;
-            return Ok(None);
+            if self.is_busy_in_process() {
+                return Ok(None);
+            }
+            // In the queue, the task could be offered a hold while it asks for another one.
+            self.leave_local_queue();
         }
 
         let answer = match self.ask(IfBusy::Leave, NO_TIMEOUT).await? {
@@ -176,8 +191,8 @@ impl<'a> Acquisition<'a> {
             answer => answer,
         };
         match answer {
-            Answer::Granted(granted) => Ok(Some(self.begin_hold(granted))),
-            Answer::Failed(error) => Err(error),
+            Answer::Granted(granted) => self.begin_hold(granted).map(Some),
+            Answer::Failed(error) | Answer::CutOff(error) => Err(error),
             Answer::Busy { .. } | Answer::TimedOut => Ok(None),
         }
     }
@@ -208,12 +223,12 @@ impl<'a> Acquisition<'a> {
     }
 
     /// Waits until the task may ask the store. Returns the lock if the task gets it before that.
-    async fn wait_in_process(&mut self, limits: &mut WaitLimits) -> Result<Option<HeldLock>> {
+    async fn wait_in_process(&mut self, limits: &mut WaitLimits<'_>) -> Result<Option<HeldLock>> {
         // An owner may hold the lock already, and the tasks ahead may be waiting for it.
         let mut ask_early_at = if self.request.may_reenter { self.now } else { NEVER };
         while self.may_ask_from().is_none() {
             let NextRetry::At(retry_at) = limits.next_retry(self.now) else {
-                let held = self.acquire_now_or_give_up(limits.give_up_at).await?;
+                let held = self.acquire_now_or_give_up(limits).await?;
                 return Ok(Some(held));
             };
 
@@ -226,7 +241,8 @@ impl<'a> Acquisition<'a> {
                 ask_early_at = self.now + self.request.queue_ttl.max(waited);
             }
 
-            let wake_at = retry_at.min(ask_early_at).min(limits.give_up_at);
+            let warn_at = self.warn_if_long();
+            let wake_at = retry_at.min(ask_early_at).min(warn_at).min(limits.give_up_at);
             if let Some(hold) = self.wait_for_front(wake_at).await {
                 return Ok(Some(self.take_passed_hold(hold).await));
             }
@@ -335,7 +351,7 @@ impl<'a> Acquisition<'a> {
         if let Answer::Busy { .. } = answer {
             self.was_busy = true;
         }
-        self.track_outage(&answer, give_up_at);
+        self.track_outage(&answer);
         Ok(answer)
     }
 
@@ -344,7 +360,7 @@ impl<'a> Acquisition<'a> {
     /// # Errors
     ///
     /// When the wait is over.
-    async fn rest(&mut self, limits: &mut WaitLimits) -> Result<()> {
+    async fn rest(&mut self, limits: &mut WaitLimits<'_>) -> Result<()> {
         let client = self.client;
         let env = &client.store.env;
         // The local queue removes a task from the front if it hears nothing of it. So the task says when it will ask
@@ -357,11 +373,14 @@ impl<'a> Acquisition<'a> {
         }
 
         self.check_limits(limits)?;
-        let NextRetry::At(retry_at) = limits.next_retry(self.now) else { return Err(self.final_error()) };
+        let NextRetry::At(retry_at) = limits.next_retry(self.now) else { return Err(self.final_error(limits)) };
+        self.report.count_as_waiting();
+        let warn_at = self.warn_if_long();
+        let wake_at = warn_at.min(limits.give_up_at);
         tokio::select! {
             biased;
             () = self.ensure_store_request().rest(retry_at) => {}
-            () = env.sleep_until(limits.give_up_at), if limits.give_up_at < NEVER => {}
+            () = env.sleep_until(wake_at), if wake_at < NEVER => {}
             () = client.closed() => {}
         }
 
@@ -370,11 +389,20 @@ impl<'a> Acquisition<'a> {
     }
 
     /// Begins the hold that the store has granted. The renewal task renews it from now on.
-    fn begin_hold(&mut self, granted: Granted) -> HeldLock {
+    ///
+    /// # Errors
+    ///
+    /// If other tasks of the owner have reached its limit while this one asked. The store cannot know that, because
+    /// their guards share holds.
+    fn begin_hold(&mut self, granted: Granted) -> Result<HeldLock> {
         let hold = self.client.holds.begin(self.request.terms.clone(), granted);
-        self.client.sharing.add_hold(self.request, &hold);
+        if let Err(error) = self.client.sharing.add_hold(self.request, &hold) {
+            _ = self.client.holds.finish(&hold);
+            releasing::release_without_report(&self.client.holds, &hold);
+            return Err(error);
+        }
         let was_notified = self.ensure_store_request().was_notified;
-        self.acquired(hold, was_notified)
+        Ok(self.acquired(hold, was_notified))
     }
 
     // -- the end
@@ -407,25 +435,41 @@ impl<'a> Acquisition<'a> {
     /// # Errors
     ///
     /// When the wait is over.
-    fn check_limits(&self, limits: &WaitLimits) -> Result<()> {
-        if limits.is_over(&self.outage, self.now) { Err(self.final_error()) } else { Ok(()) }
+    fn check_limits(&self, limits: &WaitLimits<'_>) -> Result<()> {
+        if limits.is_over(&self.outage, self.now) { Err(self.final_error(limits)) } else { Ok(()) }
     }
 
     /// The error with which the task gives up.
-    fn final_error(&self) -> Error {
+    fn final_error(&self, limits: &WaitLimits<'_>) -> Error {
         let key = self.request.key();
         let is_behind_a_holder =
             self.position.as_ref().is_some_and(|position| self.client.queue.waits_for_holder(key, position));
         let waited = self.now - self.report.begun;
 
-        let reason = if let Some(error) = self.outage.last_error() {
-            GaveUp::Outage { lasted: self.outage.lasted(self.now), error }
-        } else if self.was_busy || is_behind_a_holder {
-            GaveUp::Busy { waited }
-        } else {
-            GaveUp::NoAnswer { waited }
+        let lasted = self.outage.lasted(self.now);
+        let reason = match (self.outage.last_error(), limits.earlier_outage) {
+            (Some(error), _) if self.outage.is_brief_stall(self.now) => GaveUp::BusyUntilStall { waited, error },
+            (Some(error), _) => GaveUp::Outage { lasted, error },
+            (None, _) if self.was_busy || is_behind_a_holder => GaveUp::Busy { waited },
+            (None, Some(error)) => return error.clone(),
+            (None, None) => GaveUp::NoAnswer { waited },
         };
-        reason.into_error(key)
+        reason.into_error(key, limits.hint(self.now))
+    }
+
+    /// Warns once if the wait has become a long one. Returns when the task has to call this again.
+    fn warn_if_long(&mut self) -> Moment {
+        if !self.may_warn {
+            return NEVER;
+        }
+        let warn_at = self.report.begun + LONG_WAIT;
+        if self.now < warn_at {
+            return warn_at;
+        }
+
+        self.may_warn = false;
+        self.client.long_waits.warn(&self.client.holds, self.request.key(), self.now);
+        NEVER
     }
 
     // -- special cases, which an ordinary wait does not need
@@ -437,21 +481,23 @@ impl<'a> Acquisition<'a> {
     /// that owner.
     async fn ask_early(&mut self, give_up_at: Moment) -> Result<Option<HeldLock>> {
         match self.ask(IfBusy::Leave, give_up_at).await? {
-            Answer::Granted(granted) => return Ok(Some(self.begin_hold(granted))),
+            Answer::Granted(granted) => return self.begin_hold(granted).map(Some),
             // The store would put this request at the head of its queue, as it does for an owner that reads and now
             // wants to write. Such a request must not wait behind other tasks here, so the task leaves the local queue
             // and asks the store itself.
             Answer::Busy { ahead: 0 } => self.leave_local_queue(),
-            Answer::Busy { .. } | Answer::Failed(_) | Answer::TimedOut => {}
+            Answer::Busy { .. } | Answer::Failed(_) | Answer::CutOff(_) | Answer::TimedOut => {}
         }
         Ok(None)
     }
 
     /// A task whose retries are used up asks the store once before it gives up, although it is not at the front.
-    async fn acquire_now_or_give_up(&mut self, give_up_at: Moment) -> Result<HeldLock> {
-        match self.ask(IfBusy::Leave, give_up_at).await? {
-            Answer::Granted(granted) => Ok(self.begin_hold(granted)),
-            Answer::Busy { .. } | Answer::Failed(_) | Answer::TimedOut => Err(self.final_error()),
+    async fn acquire_now_or_give_up(&mut self, limits: &mut WaitLimits<'_>) -> Result<HeldLock> {
+        match self.ask(IfBusy::Leave, limits.give_up_at).await? {
+            Answer::Granted(granted) => self.begin_hold(granted),
+            Answer::Busy { .. } | Answer::Failed(_) | Answer::CutOff(_) | Answer::TimedOut => {
+                Err(self.final_error(limits))
+            }
         }
     }
 
@@ -483,37 +529,30 @@ impl<'a> Acquisition<'a> {
 
     /// Updates the outage after an attempt. An answer of the store ends the outage, and a failure begins or continues
     /// it. An outage that has become long is reported.
-    fn track_outage(&mut self, answer: &Answer, give_up_at: Moment) {
-        if matches!(answer, Answer::Granted(_) | Answer::Busy { .. }) {
-            self.outage = Outage::default();
-            return;
+    fn track_outage(&mut self, answer: &Answer) {
+        match answer {
+            Answer::Granted(_) => self.outage = Outage::default(),
+            Answer::Busy { .. } => self.outage = Outage::after_busy_answer(),
+            // The outage may have begun before this task reached the front.
+            Answer::Failed(_) | Answer::CutOff(_) | Answer::TimedOut => self.outage.inherit(self.outage_of_the_front()),
         }
 
-        // The outage may have begun before this task reached the front.
-        self.outage.inherit(self.outage_of_the_front());
         let sent = self.ensure_store_request().sent;
-        // `TimedOut` is not the store's fault, so it adds nothing to the outage.
-        let Answer::Failed(error) = answer else { return };
-
-        // If the task's timeout has cut the request off, the error only says that no answer came. An earlier error of
-        // the outage says more about the cause.
-        let was_cut_off = self.now >= give_up_at;
-        let earlier_error = if was_cut_off { self.outage.last_error().cloned() } else { None };
-        let cause = earlier_error.as_ref().unwrap_or(error);
-        let event = self.outage.add(cause, sent, self.now);
+        let event = match answer {
+            Answer::Failed(error) => self.outage.add_failure(error, sent, self.now),
+            Answer::CutOff(error) => self.outage.add_cut_off(error, sent, self.now),
+            Answer::Granted(_) | Answer::Busy { .. } | Answer::TimedOut => None,
+        };
         if let Some(event) = event {
             self.report.event(event);
         }
     }
 
-    /// Returns the store's last error if the requests of the tasks at the front have failed for longer than one request
-    /// may take. So a task that does not ask the store itself still learns of an outage.
-    fn check_front_has_no_outage(&self) -> Result<()> {
-        let outage = self.outage_of_the_front();
-        match outage.last_error() {
-            Some(error) if outage.lasted(self.now) >= self.request.terms.op_timeout => Err(error.clone()),
-            _ => Ok(()),
-        }
+    /// Whether a try behind another task of this process can say busy without asking the store. The other task has the
+    /// mutex, or will get it or find it busy. In an outage it may do neither.
+    fn is_busy_in_process(&self) -> bool {
+        let is_outage = self.client.store.health.is_down() || self.outage_of_the_front().last_error().is_some();
+        !is_outage || self.client.queue.is_held_if_known(self.request.key(), self.now) == Some(true)
     }
 
     fn outage_of_the_front(&self) -> Outage {

@@ -9,10 +9,13 @@ use crate::base::error::{Error, ErrorKind};
 use crate::base::key::Key;
 
 /// The limits of one wait: a timeout, the length of an outage, and the user's policy for retries.
-pub(crate) struct WaitLimits {
+pub(crate) struct WaitLimits<'a> {
     pub(crate) give_up_at: Moment,
     longest_outage: Option<Duration>,
+    /// The error with which another lock of the same call has failed at this lock's node.
+    pub(crate) earlier_outage: Option<&'a Error>,
     delays: Option<Delays>,
+    are_retries_used_up: bool,
     retry_at: Moment,
 }
 
@@ -30,14 +33,28 @@ pub(crate) enum GaveUp<'a> {
     Outage { lasted: Duration, error: &'a Error },
     /// Others had the lock.
     Busy { waited: Duration },
+    /// Others had the lock, and then the store was silent for a moment.
+    BusyUntilStall { waited: Duration, error: &'a Error },
     /// The time was too short for an answer.
     NoAnswer { waited: Duration },
 }
 
-impl WaitLimits {
-    pub(crate) fn new(request: &Request, give_up_at: Moment, longest_outage: Option<Duration>) -> Self {
+impl<'a> WaitLimits<'a> {
+    pub(crate) fn new(
+        request: &Request,
+        give_up_at: Moment,
+        longest_outage: Option<Duration>,
+        earlier_outage: Option<&'a Error>,
+    ) -> Self {
         let delays = request.retries.as_ref().map(Retries::delays);
-        Self { give_up_at, longest_outage, delays, retry_at: Moment::default() }
+        Self {
+            give_up_at,
+            longest_outage,
+            earlier_outage,
+            delays,
+            are_retries_used_up: false,
+            retry_at: Moment::default(),
+        }
     }
 
     /// Whether the time has passed, or the store has failed for too long.
@@ -51,27 +68,46 @@ impl WaitLimits {
     pub(crate) fn next_retry(&mut self, now: Moment) -> NextRetry {
         let Some(delays) = &mut self.delays else { return NextRetry::At(NEVER) };
         if self.retry_at <= now {
-            let Some(delay) = delays.next() else { return NextRetry::UsedUp };
+            let Some(delay) = delays.next() else {
+                self.are_retries_used_up = true;
+                return NextRetry::UsedUp;
+            };
             // Without any delay, the task would ask as fast as the store answers.
             self.retry_at = now + delay.max(Duration::from_millis(1));
         }
         NextRetry::At(self.retry_at)
     }
+
+    /// A last sentence for the error of a wait that ends now, if its end may surprise the caller.
+    pub(crate) fn hint(&self, now: Moment) -> &'static str {
+        let is_before_timeout = now < self.give_up_at && self.give_up_at < NEVER;
+        if self.are_retries_used_up && is_before_timeout {
+            ". The retries were used up before the timeout: allow more of them, or set none"
+        } else {
+            ""
+        }
+    }
 }
 
 impl GaveUp<'_> {
-    pub(crate) fn into_error(self, key: &Key) -> Error {
+    pub(crate) fn into_error(self, key: &Key, hint: &str) -> Error {
         match self {
             Self::Outage { lasted, error } => {
                 let lasted = whole_millis(lasted);
                 let message = format!(
-                    "the lock {key:?} could not be taken, because the store has failed for {lasted:?}: {error}"
+                    "the lock {key:?} could not be taken, because the store has failed for {lasted:?}: {error}{hint}"
                 );
                 Error::with_source(ErrorKind::Unavailable, message, error.clone())
             }
             Self::Busy { waited } => {
                 let waited = whole_millis(waited);
-                Error::new(ErrorKind::Timeout, format!("the lock {key:?} was busy for all of {waited:?}"))
+                Error::new(ErrorKind::Timeout, format!("the lock {key:?} was busy for all of {waited:?}{hint}"))
+            }
+            Self::BusyUntilStall { waited, error } => {
+                let waited = whole_millis(waited);
+                let message =
+                    format!("the lock {key:?} was busy at the store's last answer in a wait of {waited:?}{hint}");
+                Error::with_source(ErrorKind::Timeout, message, error.clone())
             }
             Self::NoAnswer { waited } => {
                 let waited = whole_millis(waited);

@@ -101,6 +101,8 @@ pub struct Error(Arc<Inner>);
 struct Inner {
     kind: ErrorKind,
     cause: Cause,
+    /// A semaphore lacks votes in a quorum that has enough of them for a mutex.
+    spares_mutexes: bool,
     /// The node of a quorum or a ring that has failed. Its name is shown before the message.
     node: Option<Arc<str>>,
     message: String,
@@ -119,6 +121,7 @@ impl Error {
         Self(Arc::new(Inner {
             kind,
             cause: Cause::Other,
+            spares_mutexes: false,
             node: None,
             message: message.into(),
             ambiguity_hint: "",
@@ -134,10 +137,11 @@ impl Error {
     ) -> Self {
         let source: Box<dyn std::error::Error + Send + Sync> = source.into();
         // An error that wraps one of ours has arisen for the same reason.
-        let cause = source.downcast_ref::<Self>().map_or(Cause::Other, Self::cause);
+        let ours = source.downcast_ref::<Self>();
         Self(Arc::new(Inner {
             kind,
-            cause,
+            cause: ours.map_or(Cause::Other, Self::cause),
+            spares_mutexes: ours.is_some_and(|error| error.0.spares_mutexes),
             node: None,
             message: message.into(),
             ambiguity_hint: "",
@@ -152,6 +156,21 @@ impl Error {
 
     pub(crate) fn cause(&self) -> Cause {
         self.0.cause
+    }
+
+    /// Whether the error says that other locks at the same node would fail too.
+    pub(crate) fn is_outage(&self) -> bool {
+        self.is_transient() && !self.0.spares_mutexes
+    }
+
+    pub(crate) fn sparing_mutexes(mut self) -> Self {
+        Arc::make_mut(&mut self.0).spares_mutexes = true;
+        self
+    }
+
+    /// Whether the store has certainly not carried out the operation.
+    pub(crate) fn proves_no_effect(&self) -> bool {
+        matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::Denied)
     }
 
     pub(crate) fn with_kind(mut self, kind: ErrorKind) -> Self {

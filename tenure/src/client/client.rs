@@ -344,6 +344,8 @@ impl Client {
 
     /// Resumes the lease of a ticket, without extending it.
     ///
+    /// Each call succeeds while the lease lasts. So **a ticket that is delivered twice gives two holders with one fence**.
+    ///
     /// # Errors
     ///
     /// [`ErrorKind::Lost`] if the store does not have the lease: it has expired, was released, or is in another store.
@@ -400,6 +402,8 @@ impl Client {
     }
 
     /// The health of each node of the store, as measured by the requests of this client. This sends nothing.
+    ///
+    /// Reads such as [`info`](Self::info) do not change it, except on a quorum or a ring.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -20,6 +20,7 @@ use crate::acquire::request::Request;
 use crate::base::duration::check_range;
 use crate::base::env::{ExitLimit, Moment, Trace, keep_unless_process_exits};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::loss::Loss;
 use crate::base::margin::{certain_for, certain_until};
 use crate::client::guard::Guard;
 use crate::client::ticket::Ticket;
@@ -61,8 +62,12 @@ pub struct Lease {
     ticket: Ticket,
     /// When this process got or resumed the lease.
     since: Moment,
-    /// The lease counts as held until this time.
+    /// The end of the term, as far as this value knows it.
     deadline: Moment,
+    /// The lease no longer counts as held, also before its deadline.
+    is_over: bool,
+    /// The store has answered a release, so the metrics have counted the lease's end.
+    has_reported_end: bool,
     /// The store's clock at its last reply, for a guard that is made of the lease.
     store_clock: Option<ClockReading>,
     /// When the process exits, it does not wait beyond the deadline of this lease, nor after its loss.
@@ -84,7 +89,17 @@ impl Lease {
         // This process has not worked under the lease yet, so an expired ticket must not count as a loss at the exit.
         // The default limit does nothing.
         let exit_limit = ExitLimit::default();
-        let mut lease = Self { client, op_timeout, ticket, since: now, deadline: now, store_clock: None, exit_limit };
+        let mut lease = Self {
+            client,
+            op_timeout,
+            ticket,
+            since: now,
+            deadline: now,
+            is_over: false,
+            has_reported_end: false,
+            store_clock: None,
+            exit_limit,
+        };
 
         // A renewal never shortens a hold. So the shortest possible one extends nothing, and only fetches the true
         // deadline.
@@ -143,7 +158,17 @@ impl Lease {
             // A request that got no reply may still reach the store after the release.
             tombstone: hold.shared.ambiguous,
         };
-        Ok(Self { client, op_timeout: terms.op_timeout, ticket, since: hold.since, deadline, store_clock, exit_limit })
+        Ok(Self {
+            client,
+            op_timeout: terms.op_timeout,
+            ticket,
+            since: hold.since,
+            deadline,
+            is_over: false,
+            has_reported_end: false,
+            store_clock,
+            exit_limit,
+        })
     }
 
     /// The lock's name.
@@ -164,7 +189,7 @@ impl Lease {
     /// The time for which the lock is certainly still held, unless the lease is refreshed; zero once it is over.
     pub fn remaining(&self) -> Duration {
         let store = &self.client.store;
-        if store.process.has_forked() { Duration::ZERO } else { self.deadline - store.env.now() }
+        if self.is_over || store.process.has_forked() { Duration::ZERO } else { self.deadline - store.env.now() }
     }
 
     /// Whether the lock is certainly still held. This does not know whether somebody else with the ticket has released
@@ -204,6 +229,9 @@ impl Lease {
 
     /// Releases the lock.
     ///
+    /// If the first release of this value comes after its deadline and finds the lease gone, the client logs and counts
+    /// a [loss](EventKind::Lost). It cannot know whether another process with the ticket had released the lease in time.
+    ///
     /// # Errors
     ///
     /// [`ErrorKind::Lost`] if the store no longer had the lease. Another kind if the store did not answer: release it
@@ -223,9 +251,9 @@ impl Lease {
         let earlier_unanswered_release = self.client.unanswered.insert(id, self.client.store.env.now());
         let has_earlier_release = earlier_unanswered_release.is_some();
         // The store may carry out the release at any time from now on, so the lease no longer counts as held.
-        let deadline_before = self.deadline;
-        let sent = self.client.store.env.now();
-        self.count_as_over_from(sent);
+        let was_over = self.is_over;
+        self.is_over = true;
+        let has_run_out = self.client.store.env.now() >= self.deadline;
 
         let reply = match ask::release(&self.client.store, &key, op, self.op_timeout).await {
             Ok(reply) => reply,
@@ -234,7 +262,7 @@ impl Lease {
             // The store has certainly released nothing, so the lease counts as held again.
             Err(error) => {
                 self.client.unanswered.remove(id);
-                self.deadline = deadline_before;
+                self.is_over = was_over;
                 return Err(error);
             }
         };
@@ -246,15 +274,24 @@ impl Lease {
         let was_ours = was_holder || has_earlier_release;
         self.exit_limit.remove_deadline();
 
-        let store = &self.client.store;
-        let event = EventKind::Released { held: store.env.now() - self.since, was_ours };
-        store.telemetry.report(&key, self.ticket.permits, &Trace::default(), event);
+        if !self.has_reported_end {
+            self.has_reported_end = true;
+            let store = &self.client.store;
+            let held = store.env.now() - self.since;
+            // Before the deadline, another process with the ticket may have released the lease.
+            let event = if has_run_out && !was_ours {
+                EventKind::Lost { fence: self.fence(), loss: Loss::Expired, held }
+            } else {
+                EventKind::Released { held, was_ours }
+            };
+            store.telemetry.report(&key, self.ticket.permits, &Trace::default(), event);
+        }
         if was_ours { Ok(()) } else { Err(self.note_loss_and_make_error()) }
     }
 
     /// Turns the lease into a guard, which renews the lock in the background and releases it on drop.
     pub fn into_guard(self) -> Guard {
-        let Self { client, op_timeout, ticket, deadline, store_clock, exit_limit, .. } = self;
+        let Self { client, op_timeout, ticket, deadline, is_over, store_clock, exit_limit, .. } = self;
         let Ticket { key, id, owner, fence, permits, term, tombstone: request_may_still_arrive, .. } = ticket;
         let terms = Terms {
             key,
@@ -267,6 +304,7 @@ impl Lease {
         };
 
         let now = client.store.env.now();
+        let deadline = if is_over { deadline.min(now) } else { deadline };
         // We know of no waiter for the lock.
         let granted =
             Granted { id, fence, now, deadline, ambiguous: request_may_still_arrive, store_clock, is_wanted: false };
@@ -285,7 +323,7 @@ impl Lease {
         let sent = self.client.store.env.now();
         let has_unanswered_release = self.client.unanswered.contains(id);
         if has_unanswered_release {
-            self.count_as_over_from(sent);
+            self.is_over = true;
             let why = "its release got no reply, and may still reach the store. Release it again, and take a new lease";
             return Err(Error::new(ErrorKind::Lost, format!("the lease on the lock {key:?} is over: {why}")));
         }
@@ -293,7 +331,7 @@ impl Lease {
         let op = Op::Renew(Renew { id, ttl, fence: fence.get() });
         let reply = ask::apply(&self.client.store, Purpose::Lease, &key, op, self.op_timeout).await?.value;
         let Outcome::Held { fence: stored_fence, until, .. } = reply.outcome else {
-            self.count_as_over_from(sent);
+            self.is_over = true;
             return Err(self.note_loss_and_make_error());
         };
         if stored_fence != fence.get() {
@@ -306,15 +344,11 @@ impl Lease {
         // `until` and `reply.now` are on the store's clock, so only their difference means anything here.
         let time_left = Duration::from_micros(until.saturating_sub(reply.now));
         self.deadline = certain_until(sent, time_left);
+        self.is_over = false;
         self.exit_limit.set_deadline(self.deadline);
         self.store_clock = ClockReading::of(&reply, env.now());
         self.ticket.expires = env.wall() + time_left.as_micros() as Micros;
         Ok(())
-    }
-
-    /// Makes `is_held` false from `moment` on. This sends nothing to the store.
-    fn count_as_over_from(&mut self, moment: Moment) {
-        self.deadline = moment;
     }
 
     /// Notes that the store no longer has the lease, so that the process does not wait when it exits. Returns the error

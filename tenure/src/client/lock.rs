@@ -22,7 +22,7 @@ use crate::base::duration::check_range;
 use crate::base::env::{Moment, NEVER};
 #[cfg(doc)]
 use crate::base::error::ErrorKind;
-use crate::base::error::{Result, invalid};
+use crate::base::error::{Error, Result, invalid};
 use crate::base::key::Key;
 use crate::client::guard::Guard;
 use crate::client::info::{LockInfo, Meta};
@@ -57,8 +57,13 @@ impl Lock {
 
     /// Takes the lock if it is free now, without waiting for it. Returns `None` if it is busy.
     ///
-    /// The lock also counts as busy while another task of this process is only asking for it. This method ignores
-    /// [`retry`](LockBuilder::retry), which applies when you wait for the lock.
+    /// This method ignores [`retry`](LockBuilder::retry), which applies when you wait for the lock. A lock that nobody
+    /// uses can count as busy in three cases:
+    ///
+    /// * Another task of this client is asking for it, and the client knows of no outage yet.
+    /// * A client [keeps](LockBuilder::keep_for) it. This is likely if the try has no `keep_for` itself.
+    /// * A node of a quorum has voted for another request, which then does not win. If tries split the votes, one of
+    ///   them votes again, but only three times, and within the `node_timeout`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -77,7 +82,9 @@ impl Lock {
     ///
     /// [`Deadlock`](ErrorKind::Deadlock), [`ReentryLimit`](ErrorKind::ReentryLimit) or
     /// [`Mismatch`](ErrorKind::Mismatch) if the store refuses the request. Another kind if the store fails. After
-    /// [`NoReply`](ErrorKind::NoReply) the client undoes in the background what the store may have done.
+    /// [`NoReply`](ErrorKind::NoReply) the client undoes in the background what the store may have done. A
+    /// [`Breaker`](crate::store::Breaker) and a quorum do not ask a node that has just failed, so an error can outlast
+    /// its outage by the cool-down, or by about 2 s.
     ///
     /// # Cancel safety
     ///
@@ -120,6 +127,9 @@ impl Lock {
     /// as [`EventKind::Unavailable`](crate::EventKind::Unavailable). A [`fallback`](LockBuilder::fallback) handler is
     /// asked when the store has failed for the lock's ttl, and for 10 s at least.
     ///
+    /// A task that takes its own lock again waits for ever, unless it has an [owner](crate::Client::owner). After a
+    /// minute, any wait logs a warning. A client warns of ten locks in a minute at most, and of each only once.
+    ///
     /// # Cancel safety
     ///
     /// When the future is dropped, its place in the queue goes to the next task of this process, or is given up in the
@@ -133,12 +143,15 @@ impl Lock {
     /// Waits for the lock, and asks the fallback handler if the store fails.
     pub(crate) async fn acquire(&self, timeout: Option<Duration>) -> Result<Guard> {
         let give_up_at = self.give_up_at(timeout);
-        let error = match self.wait(give_up_at).await {
-            Ok(held) => return Ok(Guard::new(held)),
-            Err(error) => error,
-        };
+        match self.wait(give_up_at, None).await {
+            Ok(held) => Ok(Guard::new(held)),
+            Err(error) => self.fall_back_after_wait(error, give_up_at).await,
+        }
+    }
 
-        let time_left = if timeout.is_some() { Some(give_up_at - self.client.store.env.now()) } else { None };
+    /// Asks the fallback handler if the store is to blame for the error of a wait.
+    pub(crate) async fn fall_back_after_wait(&self, error: Error, give_up_at: Moment) -> Result<Guard> {
+        let time_left = if give_up_at < NEVER { Some(give_up_at - self.client.store.env.now()) } else { None };
         match fall_back(self, &error, time_left).await? {
             Some(guard) => Ok(guard),
             // The handler's substitute is busy, and no time is left to wait.
@@ -154,10 +167,14 @@ impl Lock {
     }
 
     /// Waits for the lock without asking the fallback handler.
-    pub(crate) fn wait(&self, give_up_at: Moment) -> impl Future<Output = Result<HeldLock>> {
+    pub(crate) fn wait(
+        &self,
+        give_up_at: Moment,
+        earlier_outage: Option<&Error>,
+    ) -> impl Future<Output = Result<HeldLock>> {
         // With a handler, a long outage ends the wait, so that the caller can ask the handler.
         let longest_outage = if self.fallback.is_some() { Some(self.request.terms.ttl.max(LONG_OUTAGE)) } else { None };
-        wait::wait(&self.client, &self.request, give_up_at, longest_outage)
+        wait::wait(&self.client, &self.request, give_up_at, longest_outage, earlier_outage)
     }
 
     /// Tries once without asking the fallback handler.
@@ -184,7 +201,7 @@ impl Lock {
             let lock = lock_or_error?;
             let give_up_at = lock.give_up_at(timeout);
             loop {
-                let held = lock.wait(give_up_at).await?;
+                let held = lock.wait(give_up_at, None).await?;
                 // This fails if the term is already over, as after a pause of this process.
                 let lease_or_error = Lease::from_held_lock(held, &lock.request).await;
                 if lease_or_error.is_ok() || lock.client.store.env.now() >= give_up_at {
@@ -444,6 +461,7 @@ impl LockBuilder {
             // If we use `keep_for`, the other processes probably use it too. So when the lock is busy, another process
             // may only be keeping it, without a task that uses it.
             may_be_kept: !options.keep_for.is_zero(),
+            warns_of_long_wait: options.warns_of_long_wait,
         };
 
         if options.meta.is_some() {

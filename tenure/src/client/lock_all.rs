@@ -3,14 +3,15 @@
 //! A caller that waits takes the locks in the order of their names. So two clients that want some of the same locks
 //! never wait for each other.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::acquire::ClientCore;
+use crate::base::env::{Moment, NEVER};
 #[cfg(doc)]
 use crate::base::error::ErrorKind;
-use crate::base::error::{Result, invalid};
+use crate::base::error::{Error, Result, invalid};
 use crate::base::join::join_all;
 use crate::base::sort;
 use crate::client::client::Client;
@@ -44,7 +45,7 @@ impl Client {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] if a name is there twice, or a lock is another client's. Otherwise as [`Lock::try_lock`],
-    /// for the first lock that failed.
+    /// for the first lock that failed. [`ErrorKind::Lost`] if one hold has ended before the last was granted.
     ///
     /// # Cancel safety
     ///
@@ -69,9 +70,10 @@ impl Client {
 
         let guards = Guards(granted);
         let are_all_granted = guards.len() == locks.len();
-        // A grant is not enough: one hold may have expired while the store took long to grant another.
-        if are_all_granted && guards.are_held() {
-            return Ok(Some(guards));
+        if are_all_granted {
+            // A grant is not enough: one hold may have expired while the store took long to grant another.
+            let Some(lost) = guards.iter().find(|guard| !guard.is_held()) else { return Ok(Some(guards)) };
+            errors.push(lost.held.lost_error(lost.held.hold.loss()));
         }
 
         // A release that is not done by `return_by` goes on in the background.
@@ -87,6 +89,9 @@ impl Client {
     ///
     /// It takes one after the other, so a timeout must allow one answer of the store for each lock. If all are probably
     /// free, [`try_lock_all`](Self::try_lock_all) is faster.
+    ///
+    /// Once a lock has met an outage and has [fallen back](crate::LockBuilder::fallback), each later lock on that node
+    /// that gets no answer in time fails with the same error.
     ///
     /// If a hold is lost while others are waited for, as may happen without renewals, it is taken again.
     /// [`max_hold`](crate::LockBuilder::max_hold) counts for each lock from when it was granted: allow enough time for
@@ -150,9 +155,10 @@ pub(crate) async fn lock_all(client: &Arc<ClientCore>, locks: &[Lock], timeout: 
 
     // `acquired[i]` is the guard of `wanted[i]`.
     let mut acquired: Vec<Acquired> = Vec::new();
+    let mut outages = HashMap::new();
     while acquired.len() < wanted.len() {
         let next = &wanted[acquired.len()];
-        let guard = next.lock.acquire(time_left()).await?;
+        let guard = acquire(next.lock, give_up_at.unwrap_or(NEVER), &mut outages).await?;
         acquired.push(Acquired { position: next.position, guard });
 
         // While we waited for `next`, we may have lost an earlier lock. We must not wait for the lost lock while we
@@ -170,6 +176,22 @@ pub(crate) async fn lock_all(client: &Arc<ClientCore>, locks: &[Lock], timeout: 
 
     sort::by_key(&mut acquired, |acquired| acquired.position);
     Ok(Guards(acquired.into_iter().map(|acquired| acquired.guard).collect()))
+}
+
+/// Acquires one of several locks. `outages` has the error of each node that has failed an earlier lock.
+///
+/// That lock may have used up the timeout before it fell back. This one then has no time to meet the outage itself.
+async fn acquire(lock: &Lock, give_up_at: Moment, outages: &mut HashMap<usize, Error>) -> Result<Guard> {
+    let node = lock.client.store.inner.node_of(lock.request.key());
+    match lock.wait(give_up_at, outages.get(&node)).await {
+        Ok(held) => Ok(Guard::new(held)),
+        Err(error) => {
+            if error.is_outage() {
+                outages.insert(node, error.clone());
+            }
+            lock.fall_back_after_wait(error, give_up_at).await
+        }
+    }
 }
 
 fn check_names_and_client(client: &Arc<ClientCore>, locks: &[Lock]) -> Result<()> {

@@ -31,10 +31,11 @@ use self::passing::{LONGEST_PASSING, LONGEST_UNNOTIFIED_PASSING};
 use self::releases_under_way::ReleasesUnderWay;
 use self::schedule::{Handled, Running, Schedule};
 use crate::base::env::{Executor, Moment, NEVER, Trace};
+use crate::base::key::Key;
 use crate::base::loss::Loss;
 use crate::base::sync::modelled::{Mutex, MutexGuard, Notify};
 use crate::hold::hold::{Hold, SharedHold};
-use crate::hold::state::{Decision, End, Event, Granted};
+use crate::hold::state::{Decision, End, Event, Granted, State};
 use crate::hold::terms::Terms;
 use crate::record::RequestId;
 use crate::store::{ClientStore, HoldListener};
@@ -152,7 +153,10 @@ impl Holds {
                 self.on_end.ended(hold, now);
             }
             Some(Decision::Unused) => {
-                releasing::release_without_report(self, &hold.current());
+                match event {
+                    Event::BrokenHere { .. } => releasing::release_without_report(self, &hold.current()),
+                    _ => releasing::release_unused(self, &hold.current()),
+                }
                 self.on_end.ended(hold, now);
             }
             _ => {}
@@ -270,6 +274,11 @@ impl Holds {
             drop(hold);
             std::future::pending().await
         }
+    }
+
+    /// Whether a task of this client holds that lock in any way. This searches all holds, so it is for rare calls.
+    pub(crate) fn is_used_by_a_task(&self, key: &Key) -> bool {
+        self.schedule().holds().any(|hold| hold.terms.key == *key && !hold.read(State::is_kept))
     }
 
     pub(crate) fn count_and_soonest_deadline(&self) -> HoldsSummary {

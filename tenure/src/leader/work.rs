@@ -99,6 +99,7 @@ pub(crate) fn exclusive_lock(
         // With a local queue, the lock may pass from task to task of this process without the store. But other clients
         // read from the store who leads or runs the job, so each holder's own fence and metadata must be there.
         local_queue: false,
+        warns_of_long_wait: false,
         ..Options::default()
     };
     // Requests with the same owner do not exclude each other, so we drop the client's owner.

@@ -20,10 +20,10 @@ fn pending_release(world: &World) -> PendingRelease {
         op: Release { id: RequestId::new(1), tombstone: Duration::ZERO, fence: 0 },
         expires: world.now() + world.request().terms.ttl,
         retry_until: world.now(),
-        held_for: None,
+        report: super::pending_release::ReleaseReport::Nothing,
         span: Trace::default(),
         backoff: Backoff::default(),
-        sends: 0,
+        may_have_arrived: false,
         under_way: None,
         hold: None,
     }

@@ -11,7 +11,7 @@ fn model_the_last_guard_releases_a_shared_hold_once() {
         let client = world.client();
         let request = world.locks.owner("job").lock("a").build().unwrap().request;
         let hold = world.hold(&request);
-        client.sharing.add_hold(&request, &hold);
+        client.sharing.add_hold(&request, &hold).unwrap();
         let held = HeldLock::new(client.clone(), request.owner.clone(), hold, None);
         let dropping = thread::spawn(move || drop(held));
         let shared_hold = client.sharing.enter(&request, world.now(), world.now()).unwrap();

@@ -5,7 +5,9 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use crate::base::env::{Env, Executor, Micros, Moment, Trace};
+use tracing::Level;
+
+use crate::base::env::{self, Env, Executor, Micros, Moment, Trace};
 use crate::base::error::{Error, Result};
 use crate::base::health::{FailureKind, Health, NodeChange};
 use crate::base::key::Key;
@@ -38,7 +40,7 @@ pub(crate) struct ClientStore {
     /// The latest reading of the store's wall clock for a job.
     pub(crate) wall_clock: tokio::sync::watch::Sender<Option<WallClockReading>>,
     admission: Admission,
-    /// The subscriber for the events of nodes, which belong to no lock.
+    /// The subscriber for events and warnings that belong to no guard.
     trace: Trace,
     /// [`Capabilities::members`](crate::store::Capabilities::members) as last reported.
     reported_members_version: AtomicU64,
@@ -89,6 +91,11 @@ impl ClientStore {
     pub(crate) async fn close(&self) {
         self.late_answer_waiter.give_up();
         self.inner.flush().await;
+    }
+
+    /// Logs a warning from the client's background work.
+    pub(crate) fn warn(&self, line: String) {
+        self.trace.in_scope(|| env::log(Level::WARN, move || tracing::warn!(target: "tenure", "{line}")));
     }
 
     /// Takes no new locks at that node for a while.

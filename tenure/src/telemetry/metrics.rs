@@ -53,11 +53,11 @@ macro_rules! counters {
             pub events_dropped: u64,
             /// Locks that are held now, without leases.
             pub held: u64,
-            /// Tasks that wait for a lock now.
+            /// Tasks that wait for a lock now, because it is busy or the store has failed.
             pub waiting: u64,
             /// The time from the call until the lock was granted.
             pub wait: Histogram,
-            /// The time from the grant until the lock was released or lost.
+            /// The time from the grant until the lock was released or lost. A hold that an owner's guards share counts once.
             pub hold: Histogram,
             /// The time that fenced commits took.
             pub commit: Histogram,

@@ -19,7 +19,7 @@ use crate::base::sync::Mutex;
 use crate::record::Permits;
 use crate::telemetry::event::{Callback, EventKind, Events};
 use crate::telemetry::listeners::{Delivery, Listeners};
-use crate::telemetry::metrics::{Gauge, Measurement, Metrics};
+use crate::telemetry::metrics::{Counter, Gauge, Measurement, Metrics};
 #[cfg(feature = "metrics")]
 use crate::{base::env::Moment, base::health::NodeHealth, telemetry::recorder::Recorder};
 
@@ -90,6 +90,12 @@ impl Telemetry {
         metrics::measure(&event, |measurement| self.record(name, permits, measurement));
         span::record(span, &event);
         self.send_event(name, span, event);
+    }
+
+    /// Reports the release of a guard whose owner keeps the hold. Only the last guard adds the hold's time to the metrics.
+    pub(crate) fn report_end_of_reentry(&self, name: &Key, permits: Permits, released: EventKind) {
+        self.record(name, permits, Measurement::Count(Counter::Released));
+        self.send_event(name, &Trace::default(), released);
     }
 
     /// Sends an event to the log and the listeners, without measuring it. That is enough for what happened to a node,

@@ -13,6 +13,8 @@ mod ignored_options;
 mod job;
 #[path = "../leaders/mod.rs"]
 mod leaders;
+#[path = "../common/log.rs"]
+mod log;
 mod machine;
 mod operator;
 mod pages;

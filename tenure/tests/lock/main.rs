@@ -10,6 +10,8 @@ mod conformance;
 mod guesses;
 mod holding;
 mod local_queue;
+#[path = "../common/log.rs"]
+mod log;
 mod many_names;
 mod outages;
 mod properties;

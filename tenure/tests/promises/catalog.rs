@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 
-use crate::checks::{closing, exit, holds, jobs, leaders, leases, load, locks, maintenance, outages, owners};
+use crate::checks::{answers, closing, exit, holds, jobs, leaders, leases, load, locks, maintenance, outages, owners};
 use crate::checks::{program, rights, routines, running, servers, sharing, slowness, transactions, waiting};
 use crate::deployment::Kind::{self, Etcd, Memory, Postgres, PostgresQuorum, RedisQuorum, Ring, Sqlite};
 use crate::deployment::Kind::{Cluster, Kubernetes, Redis, Sentinel};
@@ -343,6 +343,23 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "A released lease stays ended even if one server has missed the release.", except NO_NETWORK;
             leases::a_lease_becomes_a_guard_that_is_renewed_and_released:
                 "A lease can become a guard, which is renewed and released.";
+        },
+    ),
+    (
+        "True answers",
+        promises! {
+            answers::no_try_says_busy_in_a_known_outage:
+                "Once a client knows of an outage, each of its concurrent tries of a free lock fails.", except NO_NETWORK;
+            answers::each_of_several_locks_falls_back_in_an_outage:
+                "If one lock of `lock_all` has met an outage, the later ones on its node fall back too. Its tasks count as waiting.", except NO_NETWORK;
+            answers::a_brief_stall_leaves_a_busy_lock_busy:
+                "A wait for a busy lock calls no fallback if the store is silent for less than its last second.", except NO_NETWORK;
+            answers::one_closed_connection_opens_no_breaker:
+                "A `Breaker` stays closed if the connections close once, with many requests in flight.", except NO_NETWORK;
+            answers::concurrent_tasks_of_an_owner_keep_its_limit:
+                "Concurrent tasks of an owner get no more guards than its limit.";
+            answers::a_lease_that_has_run_out_counts_as_lost:
+                "The release of a lease that has run out counts one loss.";
         },
     ),
     (

@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use tenure::internals::{default_queue_ttl, opened_after_outage};
+use tenure::internals::{Cause, cause, default_queue_ttl, opened_after_outage};
 use tenure::{Client, Guard, Lock, LockBuilder};
 
 use super::report::{Event, Reporter};
@@ -339,6 +339,16 @@ pub(crate) async fn withdraw(
     is_confirmed
 }
 
+/// The library calls a lock busy although the store has been silent for the last moment of the wait. With `-E 0`, that
+/// would hide the start of an outage behind a success.
+pub(crate) fn stall_as_outage(error: tenure::Error) -> tenure::Error {
+    if !error.is_timeout() || cause(&error) != Cause::Silent {
+        return error;
+    }
+    let message = format!("{error}, and then the store stopped answering");
+    tenure::Error::with_source(tenure::ErrorKind::Unavailable, message, error)
+}
+
 /// Acquires the lock, and renews it at once if less than `least_remaining` is left until its deadline.
 ///
 /// With a `wait` of zero, it tries once, and returns `None` if the lock is busy. With another `wait`, a busy lock gives
@@ -354,7 +364,7 @@ pub(crate) async fn lock_and_renew_if_short(
             Some(Duration::ZERO) => lock.try_lock().await,
             Some(limit) => {
                 let time_left = limit.saturating_sub(clock::now() - start);
-                lock.lock().timeout(time_left).await.map(Some)
+                lock.lock().timeout(time_left).await.map(Some).map_err(stall_as_outage)
             }
             None => lock.lock().await.map(Some),
         };

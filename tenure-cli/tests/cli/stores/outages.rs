@@ -36,6 +36,32 @@ fn a_wait_ends_in_time_when_the_store_does_not_answer() {
     assert_eq!(text(&output.stderr).matches(LAPSES).count(), 1, "{output:?}");
 }
 
+/// A waiter asks once a second, so its last request is unanswered for less than that.
+#[test]
+fn a_brief_stall_at_the_end_of_a_wait_is_no_success() {
+    for (subcommand, rest) in [("run", &["--", "true"][..]), ("acquire", &["--for", "1m"])] {
+        let output = arrange("the store stalls after it has queued the waiter", |seconds| {
+            let store = patient_redis();
+            let _holder = store.hold(&["x"]);
+            let redis = store.redis.as_ref().unwrap();
+            let wait = Duration::from_millis(1_000 * seconds + 800);
+            let start = Instant::now();
+            let mut waiter =
+                store.start(&[&[subcommand, "-E", "0", "-w", &format!("{}ms", wait.as_millis()), "x"], rest].concat());
+            waiter.runs_until("it waits", || store.counts("x") == (1, 1))?;
+            let ends_by = Instant::now() + wait;
+
+            std::thread::sleep(wait.checked_sub(start.elapsed() + Duration::from_millis(1_400))?);
+            redis.pause();
+            let is_in_time = start.elapsed() + Duration::from_millis(1_300) < wait;
+            std::thread::sleep(ends_by + Duration::from_millis(300) - Instant::now());
+            redis.resume();
+            is_in_time.then(|| waiter.output())
+        });
+        assert_eq!(code(output.status), 69, "{output:?}");
+    }
+}
+
 #[test]
 fn ctrl_c_ends_a_wait_at_once_though_the_store_is_silent() {
     let store = patient_redis();

@@ -29,8 +29,8 @@ pub enum Fallback {
     /// Go on without a lock: nobody is excluded. The guard is degraded, and has no fence. It is only lost when its
     /// [`max_hold`](crate::LockBuilder::max_hold) has passed, if that option is set.
     Unlocked,
-    /// Take this lock instead, within what is left of the timeout. After [`Lock::try_lock`], take it only if it is
-    /// free.
+    /// Take this lock instead, within what is left of the timeout. After [`Lock::try_lock`], and after a wait that has
+    /// used up its timeout, it is tried only once. If it is busy then, such a wait fails with the store's error.
     ///
     /// It excludes only those who take it too. The guard is degraded and has no fence, because fences of two stores
     /// cannot be compared. The lock may have a fallback of its own.

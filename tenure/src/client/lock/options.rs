@@ -33,6 +33,8 @@ pub(crate) struct Options {
     /// The user's metadata, or the error of encoding it. A setter cannot fail, so `validate` returns that error.
     pub(crate) meta: Option<Encoded>,
     pub(crate) fallback: Option<Handler>,
+    /// False for leaders and jobs, whose long waits are normal.
+    pub(crate) warns_of_long_wait: bool,
     pub(crate) own: OwnOptions,
 }
 
@@ -51,6 +53,7 @@ impl Default for Options {
             purpose: None,
             meta: None,
             fallback: None,
+            warns_of_long_wait: true,
             own: OwnOptions::default(),
         }
     }
@@ -259,7 +262,8 @@ macro_rules! option_setters {
         /// * the owner's guards of **this client**;
         /// * the owner's holds and waiters in the store, of all clients. Guards that share a hold count as one there.
         ///
-        /// So an owner that uses two clients can have `max` guards of each.
+        /// So an owner that uses two clients can have `max` guards of each. If only some nodes of a quorum find an
+        /// owner at its limit, the lock counts as busy.
         pub fn reentrant(mut self, max: u32) -> Self {
             self.options_mut().reentrant = Some(max);
             self

@@ -21,19 +21,30 @@ pub(crate) struct PendingRelease {
     /// When the request has expired even if one of its operations arrives late. After this time the release is not
     /// repeated.
     pub(crate) retry_until: Moment,
-    /// For how long the lock was held. `None` if the release is not to be reported.
-    pub(crate) held_for: Option<Duration>,
+    pub(crate) report: ReleaseReport,
     /// The span of the hold or the acquisition, from which the span of the release follows.
     pub(crate) span: Trace,
     pub(crate) backoff: Backoff,
-    /// How often the release was sent, or may have been.
-    pub(crate) sends: u8,
+    /// An earlier send may have ended the hold, so an answer that it is gone proves no loss.
+    pub(crate) may_have_arrived: bool,
     /// It is set until the first attempt has ended. Meanwhile, the client's new requests for the same lock may wait for
     /// the release.
     pub(crate) under_way: Option<ReleaseUnderWay>,
     /// The hold, whose limit on the exit stays until the store has answered. `None` for a request that has not become
     /// one.
     pub(crate) hold: Option<Arc<SharedHold>>,
+}
+
+/// What the end of a release reports.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ReleaseReport {
+    Nothing,
+    /// The end of a guard that has had the lock for so long.
+    End {
+        held: Duration,
+    },
+    /// Only a warning if the store has lost the hold. Its last guard was reported as passed on.
+    WarnIfGone,
 }
 
 impl PendingRelease {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use super::Holds;
-use super::pending_release::PendingRelease;
+use super::pending_release::{PendingRelease, ReleaseReport};
 use super::schedule::Schedule;
 use crate::base::backoff::Backoff;
 use crate::base::env::{self, Moment, Trace};
@@ -23,9 +23,15 @@ use crate::telemetry::span;
 /// So many releases are begun by their callers. Further ones wait for the renewal task, which sends them in batches.
 const MAX_SENT_BY_CALLERS: usize = 1_000;
 
-/// Releases a hold that has ended. If `held_for` is given, the release is reported in `span`. `sends` counts
-/// the earlier attempts of the caller.
-pub(crate) fn release_hold(holds: &Arc<Holds>, hold: &Hold, held_for: Option<Duration>, span: Trace, sends: u8) {
+/// Releases a hold that has ended. `may_have_arrived` says that the store may have got an earlier release from the
+/// caller.
+pub(crate) fn release_hold(
+    holds: &Arc<Holds>,
+    hold: &Hold,
+    report: ReleaseReport,
+    span: Trace,
+    may_have_arrived: bool,
+) {
     let terms = hold.shared.terms.clone();
     let now = holds.store.env.now();
     let (deadline, has_open_renewals) = hold.shared.read(|state| (state.deadline(), state.has_open_renewals()));
@@ -45,19 +51,24 @@ pub(crate) fn release_hold(holds: &Arc<Holds>, hold: &Hold, held_for: Option<Dur
         op: hold.release_op(),
         expires,
         retry_until,
-        held_for,
+        report,
         span,
         backoff: Backoff::default(),
-        sends,
+        may_have_arrived,
         under_way: None,
         hold: Some(hold.shared.clone()),
     };
     release(holds, pending);
 }
 
-/// Releases a hold whose end was reported already, as lost or as passed on.
-pub(super) fn release_without_report(holds: &Arc<Holds>, hold: &Hold) {
-    release_hold(holds, hold, None, Trace::default(), 0);
+/// Releases a hold whose end was reported already, or that no guard has had.
+pub(crate) fn release_without_report(holds: &Arc<Holds>, hold: &Hold) {
+    release_hold(holds, hold, ReleaseReport::Nothing, Trace::default(), false);
+}
+
+/// Releases a hold that was kept or offered, and that no task has taken.
+pub(super) fn release_unused(holds: &Arc<Holds>, hold: &Hold) {
+    release_hold(holds, hold, ReleaseReport::WarnIfGone, Trace::default(), false);
 }
 
 /// Begins a release. Usually it is sent before this returns, so that the lock becomes free even if the caller then
@@ -153,9 +164,6 @@ pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
         let mut sent_count = None;
         let send_some = |count: usize| {
             sent_count = Some(count);
-            for release in &mut unanswered.batch[..count] {
-                release.sends = release.sends.saturating_add(1);
-            }
             let ops = unanswered.batch[..count].iter().map(PendingRelease::key_and_op).collect();
             store.apply_many(ops)
         };
@@ -163,11 +171,13 @@ pub(super) async fn send(holds: &Holds, batch: Vec<PendingRelease>) {
 
         // If `carry_out` has failed before it sent anything, its error applies to all releases.
         let attempted_count = sent_count.unwrap_or(remaining_count);
+        let was_sent_twice = result.as_ref().is_ok_and(|answer| answer.first_send_error.is_some());
         let replies = match result {
             Ok(answer) => answer.value,
             Err(error) => vec![Err(error); attempted_count],
         };
-        for (release, reply) in unanswered.batch.drain(..attempted_count).zip(replies) {
+        for (mut release, reply) in unanswered.batch.drain(..attempted_count).zip(replies) {
+            release.may_have_arrived |= was_sent_twice;
             handle_reply(holds, release, reply);
         }
     }
@@ -185,6 +195,7 @@ pub(super) fn handle_reply(holds: &Holds, mut release: PendingRelease, reply: Re
     let now = store.env.now();
     // The client's new requests for the lock wait for the first attempt at most.
     release.under_way = None;
+    release.may_have_arrived |= reply.as_ref().is_err_and(|error| !error.proves_no_effect());
 
     // A denial is also retried, because somebody may be replacing the login or the certificate just now.
     let may_succeed_later = reply.as_ref().is_err_and(|error| error.is_transient() || error.is_denial());
@@ -194,21 +205,11 @@ pub(super) fn handle_reply(holds: &Holds, mut release: PendingRelease, reply: Re
         return;
     }
 
-    let was_ours = reply.as_ref().is_ok_and(|reply| reply.outcome == Outcome::NotHeld { was: Role::Holder });
-    // An exit limit that is dropped near its deadline would count as a loss, after which an exiting process waits for
-    // no release. This is also done if `was_ours` is false, because an earlier attempt may have ended the hold.
     if let Some(hold) = &release.hold {
+        // An exit limit that is dropped near its deadline would count as a loss, after which an exiting process waits
+        // for no release. This is also done if the hold is gone, because an earlier attempt may have ended it.
         hold.exit_limit.remove_deadline();
-    }
-    if let Some(held) = release.held_for {
-        let event = match &release.hold {
-            // After a second send, the first one may have ended the hold.
-            Some(hold) if reply.is_ok() && release.sends == 1 => {
-                event_of_only_answer(&hold.current(), held, was_ours, now)
-            }
-            _ => EventKind::Released { held, was_ours },
-        };
-        store.telemetry.report(&release.terms.key, release.terms.permits, &release.span, event);
+        report_end(holds, &release, &hold.current(), &reply, now);
     }
 
     let mut schedule = holds.schedule();
@@ -219,12 +220,34 @@ pub(super) fn handle_reply(holds: &Holds, mut release: PendingRelease, reply: Re
     }
 }
 
-/// The event for a release that was sent once, and that the store has answered by `now`.
-///
-/// If the store no longer had the hold, it was lost. But an answer after the deadline proves nothing, because the hold
-/// may have expired after its guard had ended.
+fn report_end(holds: &Holds, release: &PendingRelease, hold: &Hold, reply: &Result<Reply>, now: Moment) {
+    let was_ours = reply.as_ref().is_ok_and(|reply| reply.outcome == Outcome::NotHeld { was: Role::Holder });
+    let is_only_answer = reply.is_ok() && !release.may_have_arrived;
+    match release.report {
+        ReleaseReport::End { held } if is_only_answer => {
+            holds.report(&hold.shared, &release.span, event_of_only_answer(hold, held, was_ours, now));
+        }
+        ReleaseReport::End { held } => {
+            holds.report(&hold.shared, &release.span, EventKind::Released { held, was_ours })
+        }
+        ReleaseReport::WarnIfGone if is_only_answer && proves_loss(hold, was_ours, now) => holds.store.warn(format!(
+            "{}: the store no longer had this lock, which the client had kept for its next task. It was broken, or the \
+             store lost data, so earlier guards may have worked beside another holder",
+            hold.key()
+        )),
+        ReleaseReport::WarnIfGone | ReleaseReport::Nothing => {}
+    }
+}
+
+/// Whether the answer to the only release shows that the hold was lost. An answer after the deadline proves nothing,
+/// because the hold may have expired after its guard had ended.
+fn proves_loss(hold: &Hold, was_ours: bool, now: Moment) -> bool {
+    !was_ours && now < hold.shared.deadline()
+}
+
+/// The event for a release that has reached the store once, and that the store has answered by `now`.
 pub(crate) fn event_of_only_answer(hold: &Hold, held: Duration, was_ours: bool, now: Moment) -> EventKind {
-    if !was_ours && now < hold.shared.deadline() {
+    if proves_loss(hold, was_ours, now) {
         return EventKind::Lost { fence: hold.fence, loss: Loss::Gone, held };
     }
     EventKind::Released { held, was_ours }
@@ -239,7 +262,8 @@ struct Unanswered<'a> {
 
 impl Drop for Unanswered<'_> {
     fn drop(&mut self) {
-        for release in self.batch.drain(..) {
+        for mut release in self.batch.drain(..) {
+            release.may_have_arrived = true;
             self.holds.schedule().add_release(self.holds.store.env.now(), release);
             self.holds.wake.notify_one();
         }

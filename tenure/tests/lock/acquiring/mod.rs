@@ -1,6 +1,7 @@
 //! From the request to the grant: waiting, asking the store again, owners, several locks, and crowds.
 
 mod crowds;
+mod long_waits;
 mod pace;
 mod reentry;
 mod several;

@@ -218,7 +218,7 @@ async fn a_lock_that_expires_before_the_others_are_granted_is_not_returned() {
     // The store grants one after the other.
     store.cost(ms(300));
     let lock = |name: &str, ttl| locks.lock(name).ttl(ms(ttl)).watchdog(false).build().unwrap();
-    assert!(locks.try_lock_all(&[lock("a", 500), lock("b", 5_000)]).await.unwrap().is_none());
+    assert!(locks.try_lock_all(&[lock("a", 500), lock("b", 5_000)]).await.unwrap_err().is_lost());
     sleep(ms(1_000)).await;
     assert_eq!(held(&store, "ab").await, [0, 0]);
 }

@@ -6,6 +6,7 @@ use tenure::{Client, Guard, Key};
 use tokio::time::{sleep, timeout};
 
 use crate::common::{Fault, FaultyStore, client, ms, run_ready};
+use crate::log::Warnings;
 
 /// The store loses the lock, and notifies nobody.
 async fn lose(store: &FaultyStore, guard: &Guard) {
@@ -111,4 +112,54 @@ async fn a_lock_that_is_only_kept_reports_no_loss() {
     run_ready().await;
     store.memory.apply(&Key::new("a").unwrap(), &release).await.unwrap();
     assert_eq!((ends(&client).await.0, client.metrics().passed_on), (0, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_kept_lock_warns_only_if_the_store_has_lost_it() {
+    let (warnings, _subscriber) = Warnings::collect();
+    let (client, store) = client();
+    let take = |name| client.lock(name).keep_for(ms(5_000));
+    lose(&store, &take("gone").await.unwrap()).await;
+    drop(take("sound").await.unwrap());
+    drop(take("broken here").await.unwrap());
+    client.break_lock("broken here").await.unwrap();
+    ends(&client).await;
+
+    drop(take("released twice").await.unwrap());
+    store.fault(Fault::LoseReply);
+    sleep(ms(3_400)).await;
+    store.fault(Fault::None);
+    ends(&client).await;
+    let lines = warnings.with("no longer had this lock");
+    assert!(matches!(&lines[..], [line] if line.starts_with("gone:")), "{lines:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_release_does_not_hide_a_loss() {
+    for is_dropped in [false, true] {
+        let (client, store) = client();
+        let guard = client.lock("a").await.unwrap();
+        lose(&store, &guard).await;
+        store.fault(Fault::Refuse);
+        if is_dropped {
+            drop(guard);
+        } else {
+            guard.release().await.unwrap_err();
+        }
+        sleep(ms(500)).await;
+        store.fault(Fault::None);
+        assert_eq!(ends(&client).await, (1, 0), "dropped: {is_dropped}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_that_was_released_in_time_counts_no_loss() {
+    let (client, _) = client();
+    let mut lease = client.lock("a").build().unwrap().lease(ms(1_000)).await.unwrap();
+    client.resume(lease.ticket().clone()).await.unwrap().release().await.unwrap();
+    assert!(lease.refresh().await.unwrap_err().is_lost());
+    assert!(lease.release().await.unwrap_err().is_lost());
+    sleep(ms(2_000)).await;
+    assert!(lease.release().await.unwrap_err().is_lost());
+    assert_eq!(ends(&client).await, (0, 2));
 }

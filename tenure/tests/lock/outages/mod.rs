@@ -1,5 +1,6 @@
 //! A store that fails: what the client does by itself, with a breaker, and with a fallback handler.
 
+mod answers;
 mod breaker;
 mod fallback;
 mod outage;

@@ -1,5 +1,6 @@
 //! One function for each promise of the catalog. It panics, or returns the store's error, if the promise is broken.
 
+pub(crate) mod answers;
 pub(crate) mod closing;
 pub(crate) mod exit;
 pub(crate) mod holds;

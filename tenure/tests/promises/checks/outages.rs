@@ -4,7 +4,7 @@ use tenure::{ErrorKind, Fallback, Fence, HoldState, Loss, Result};
 
 use crate::world::{FarClient, LONG, World, ended, eventually, is_free, kind_of, ms, soon};
 
-fn cut(far: &FarClient) {
+pub(super) fn cut(far: &FarClient) {
     far.links.iter().for_each(|link| link.drop_requests(10 * LONG));
 }
 

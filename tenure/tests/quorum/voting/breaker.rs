@@ -32,3 +32,22 @@ async fn a_breaker_refuses_only_the_locks_of_the_failing_node() {
         assert_eq!(notes.get(&healthy).await.unwrap(), None);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_semaphore_opens_a_breaker_only_if_a_mutex_lacks_votes_too() {
+    let nodes = nodes(3);
+    let peer = Peer::of(&nodes, 1);
+    let breaker = Breaker::builder(Arc::new(peer.quorum.clone())).env(peer.env.clone()).build().unwrap();
+    let client = Client::builder(Arc::new(breaker.clone())).env(peer.env.clone()).ttl(secs(5)).build().unwrap();
+    let guard = client.semaphore("a", 4).await.unwrap();
+    for (node, stays_closed) in nodes.iter().zip([true, false]) {
+        node.fault(Fault::Refuse);
+        for _ in 0..10 {
+            guard.refresh().await.unwrap_err();
+        }
+        for _ in 0..10 {
+            client.semaphore("a", 4).try_lock().await.unwrap_err();
+        }
+        assert_eq!(breaker.state() == BreakerState::Closed, stays_closed);
+    }
+}

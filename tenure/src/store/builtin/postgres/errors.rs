@@ -64,9 +64,10 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
             ErrorKind::Mismatch,
             "has a table for locks already, and clients of a second one would not exclude its clients. Name the schema that you mean with ?schema=NAME",
         ),
-        sqlstate::UNDEFINED_TABLE if text.contains("tenure_note") => {
-            (ErrorKind::Missing, "lacks the table for the state of jobs. Run `tenure migrate`")
-        }
+        sqlstate::UNDEFINED_TABLE if text.contains("tenure_note") => (
+            ErrorKind::Missing,
+            "lacks the table for the state of jobs. Run `tenure migrate`, or call `Postgres::migrate`",
+        ),
         // Another set of tables would hide the transactions in the first one.
         sqlstate::UNDEFINED_TABLE if text.contains("tenure_journal") || text.contains("tenure_share") => (
             ErrorKind::Missing,

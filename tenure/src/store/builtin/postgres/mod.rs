@@ -211,6 +211,9 @@ impl Postgres {
 
     /// A store on connections that the program has, such as a pool. A statement uses a connection only while it runs.
     ///
+    /// **A single connection must not also run your transactions.** After your `BEGIN`, a rollback undoes the grant of
+    /// a lock, and a second holder gets it.
+    ///
     /// **Locks over your connections are only renewed while their runtime runs**, and while the pool has a free
     /// connection. If the program blocks that runtime for a ttl, it loses them. A store with a URL renews on tenure's
     /// own thread instead.

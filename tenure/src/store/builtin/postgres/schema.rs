@@ -111,8 +111,8 @@ pub(super) fn choose(location: &str, rows: &[String], named: &[String]) -> Resul
         tables.push(table);
     }
     if tables.is_empty() {
-        let what =
-            "lacks the table for locks. If a restore is running, wait for its end. Otherwise run `tenure migrate`";
+        let what = "lacks the table for locks. If a restore is running, wait for its end. Otherwise run `tenure migrate`, \
+             or call `Postgres::migrate`";
         return Err(Error::new(ErrorKind::Missing, format!("{location} {what}")).with_cause(Cause::NeedsMigration));
     }
 

@@ -348,6 +348,16 @@ impl Inner {
         Voters(groups)
     }
 
+    /// Whether the nodes that can vote now are enough for a mutex, but not for the lock of this operation.
+    fn is_up_for_mutexes_only(&self, key: &Key, op: &Op) -> bool {
+        let view = self.view();
+        let now = self.env.wall();
+        let can_vote = |node: usize| self.node(node).is_well() && self.has_vote_at(node, now);
+        let permits = self.requests.lock().permits_of(op.id());
+        let has_votes_for = |permits| self.voters_for_grant(&view, key, permits).agree(can_vote);
+        has_votes_for(PERMITS_OF_MUTEX) && !has_votes_for(permits)
+    }
+
     /// The nodes whose answers are enough to know all keys.
     fn voters_for_all_keys(&self) -> Voters {
         if self.is_ring { self.view().all_members() } else { self.view().majority() }
@@ -406,6 +416,9 @@ impl Store for Quorum {
             Op::Renew(op) => self.0.renew(key, op).await,
             Op::Release(op) => self.0.release(key, op).await,
         };
+
+        let reply =
+            reply.map_err(|error| if self.0.is_up_for_mutexes_only(key, op) { error.sparing_mutexes() } else { error });
 
         let a_node_has_hung_up = || self.0.view().nodes().into_iter().any(|node| self.0.node(node).has_hung_up(sent));
         match reply {

@@ -256,6 +256,9 @@ impl Redis {
     ///
     /// **Locks over your connection are only renewed while its runtime runs.** If the program blocks that runtime for a
     /// ttl, it loses them. A store with a URL renews on tenure's own thread instead.
+    ///
+    /// **The connection must not also run your transactions or blocking commands.** `MULTI` would queue the lock's
+    /// commands, and `BLPOP` would hold up its renewals.
     pub fn over(connection: impl RedisConnection) -> RedisBuilder {
         RedisBuilder::new(Source::Connection(Arc::new(connection)))
     }

@@ -36,6 +36,8 @@ pub(super) struct Status {
     open: Option<Open>,
     /// The last failure; `None` if the store did not answer.
     last_error: Option<Error>,
+    /// How many hang-ups have counted as failures so far.
+    hang_ups: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -96,7 +98,7 @@ impl Circuit {
             is_trial = true;
         }
 
-        Ok(Request { circuit: self, sent, is_trial, is_recorded: false })
+        Ok(Request { circuit: self, sent, hang_ups_before: status.hang_ups, is_trial, is_recorded: false })
     }
 
     fn refusal_error(&self, status: &Status, open: Open, now: Moment) -> Error {
@@ -137,11 +139,11 @@ impl Circuit {
             env::log(Level::INFO, move || tracing::info!(target: "tenure", "{line}"));
         }
 
-        *status = Status::default();
+        *status = Status { hang_ups: status.hang_ups, ..Status::default() };
     }
 
     /// Records that a request has failed, which may open the circuit. `error` is `None` if the store did not answer.
-    fn record_failure(&self, is_trial: bool, error: Option<&Error>) {
+    fn record_failure(&self, request: &Request<'_>, error: Option<&Error>) {
         let now = self.env.now();
         let mut status = self.status.lock();
         let trial_at = now + self.cool_down;
@@ -149,6 +151,14 @@ impl Circuit {
 
         match status.open {
             None => {
+                if error.is_some_and(Error::is_hang_up) {
+                    // One closed connection fails all requests that are in flight.
+                    if request.hang_ups_before < status.hang_ups {
+                        return;
+                    }
+                    status.hang_ups += 1;
+                }
+
                 let threshold = self.failures;
                 let failures_in_a_row = status.failures + 1;
                 status.failures = failures_in_a_row;
@@ -159,7 +169,7 @@ impl Circuit {
                     status.open = Some(Open { since: now, trial_at, has_trial: false });
                 }
             }
-            Some(open) if is_trial && open.has_trial => {
+            Some(open) if request.is_trial && open.has_trial => {
                 status.open = Some(Open { trial_at, has_trial: false, ..open });
             }
             // Other failures do not lengthen the cool-down.
@@ -184,6 +194,8 @@ impl Circuit {
 pub(super) struct Request<'a> {
     circuit: &'a Circuit,
     sent: Moment,
+    /// [`Status::hang_ups`] when it was sent.
+    hang_ups_before: u64,
     is_trial: bool,
     is_recorded: bool,
 }
@@ -194,18 +206,18 @@ impl Request<'_> {
         result
     }
 
-    /// Records a success, or an error. An error that is not transient shows that the store is up.
+    /// Records a success, or an error. An error that is no outage shows that the store is up.
     pub(super) fn record_outcome(&mut self, error: Option<&Error>) {
         self.is_recorded = true;
         match error {
-            Some(error) if error.is_transient() => self.record_failure(Some(error)),
+            Some(error) if error.is_outage() => self.record_failure(Some(error)),
             _ => self.circuit.record_answer(self.sent),
         }
     }
 
     fn record_failure(&self, error: Option<&Error>) {
         if !is_excused() {
-            self.circuit.record_failure(self.is_trial, error);
+            self.circuit.record_failure(self, error);
         } else if self.is_trial {
             self.circuit.allow_next_trial_now();
         }

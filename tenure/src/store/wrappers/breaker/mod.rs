@@ -56,10 +56,12 @@ mod circuit;
 /// These are failures: [`Unavailable`](ErrorKind::Unavailable), [`NoReply`](ErrorKind::NoReply), and a request that its
 /// caller gave up after [`silence`](BreakerBuilder::silence). Any other answer shows that the store is up. A request
 /// that fails fast was not sent, so it was certainly not carried out. The pings and repeats that a client sends while
-/// an operation waits for Redis are never failures.
+/// an operation waits for Redis are never failures. Requests that are in flight when their connection closes count as
+/// one failure.
 ///
 /// Around a Redis Cluster or a ring, each node has a circuit of its own, so only the locks of a failing node are
-/// refused. A quorum counts as one node: it leaves out its dead members itself.
+/// refused. A quorum counts as one node: it leaves out its dead members itself. If a semaphore lacks votes while
+/// enough nodes are up for a mutex, that counts as an answer.
 ///
 /// A client that waits for a lock keeps asking. The first one that asks after the cool-down finds out whether the store
 /// is back.
@@ -182,10 +184,10 @@ async fn send_batch_through_circuit<I, T: Clone, F: Future<Output = Vec<Result<T
     };
     let replies = send(batch).await;
 
-    // Any success shows that the node is up, and so does any error that is not transient.
-    let are_all_transient_errors = replies.iter().all(|reply| reply.as_ref().is_err_and(Error::is_transient));
+    // Any success shows that the node is up, and so does any error that is no outage.
+    let are_all_outages = replies.iter().all(|reply| reply.as_ref().is_err_and(Error::is_outage));
     let first_error = replies.iter().find_map(|reply| reply.as_ref().err());
-    let failure = if are_all_transient_errors { first_error } else { None };
+    let failure = if are_all_outages { first_error } else { None };
     request.record_outcome(failure);
     replies
 }

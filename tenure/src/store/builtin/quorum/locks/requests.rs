@@ -318,7 +318,7 @@ impl Requests {
     }
 
     /// How many permits the request's lock has. If this process does not know, it assumes a mutex.
-    pub(super) fn permits_of(&mut self, id: RequestId) -> u32 {
+    pub(crate) fn permits_of(&mut self, id: RequestId) -> u32 {
         match self.get(id) {
             Some(Request { acquire: Some(acquire), .. }) => acquire.permits.limit(),
             _ => PERMITS_OF_MUTEX,

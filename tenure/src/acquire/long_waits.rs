@@ -1,0 +1,45 @@
+//! The warning about a wait that has lasted so long that it may be a deadlock.
+
+use std::time::Duration;
+
+use tracing::Level;
+
+use crate::base::env::{self, Moment};
+use crate::base::key::Key;
+use crate::base::sync::Mutex;
+use crate::hold::holds::Holds;
+
+pub(super) const LONG_WAIT: Duration = Duration::from_secs(60);
+/// A client warns of so many locks within one [`LONG_WAIT`] at most.
+const MOST_NAMES: usize = 10;
+
+/// The locks that a client has lately warned of, and when.
+#[derive(Debug, Default)]
+pub(super) struct LongWaits {
+    warned: Mutex<Vec<(Key, Moment)>>,
+}
+
+impl LongWaits {
+    /// Logs that a task has waited for this lock for long, unless the log has enough such lines.
+    pub(super) fn warn(&self, holds: &Holds, key: &Key, now: Moment) {
+        let is_last = {
+            let mut warned = self.warned.lock();
+            warned.retain(|(_, at)| now - *at < LONG_WAIT);
+            if warned.len() == MOST_NAMES || warned.iter().any(|(other, _)| other == key) {
+                return;
+            }
+            warned.push((key.clone(), now));
+            warned.len() == MOST_NAMES
+        };
+
+        let mut line = format!("{key}: a task has waited for this lock for a minute");
+        if holds.is_used_by_a_task(key) {
+            line += ", and this client holds it. If the holder waits for that task, or is that task, this is a deadlock. \
+                     Use `Client::owner` to take a lock again, and `Client::lock_names` to take several";
+        }
+        if is_last {
+            line += ". Further long waits of this minute are not logged";
+        }
+        env::log(Level::WARN, move || tracing::warn!(target: "tenure", "{line}"));
+    }
+}
