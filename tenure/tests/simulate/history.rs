@@ -12,6 +12,8 @@ use tenure::store::Snapshot;
 use tokio::time::{Instant, sleep_until};
 
 use crate::hold_view::HoldView;
+use crate::judge::evidence::Evidence;
+use crate::judge::{FalseAnswer, Reasons, judge};
 use crate::lock::{Lock, Method, Requester};
 use crate::pending::Pending;
 use crate::scenario::{Kind, Scenario, Weather};
@@ -22,11 +24,12 @@ pub(crate) struct History {
     pub(crate) scenario: Arc<Scenario>,
     recording: bool,
     state: Mutex<State>,
+    evidence: Mutex<Evidence>,
 }
 
 #[derive(Default)]
 pub(crate) struct State {
-    lines: Vec<String>,
+    lines: Vec<(Duration, String)>,
     failure: Option<String>,
     pub(crate) locks: Vec<Lock>,
     pub(crate) counts: Counts,
@@ -83,7 +86,24 @@ impl History {
         let locks = scenario.locks.iter().map(|_| Lock::default()).collect();
         let leased = vec![0; scenario.processes.len()];
         let state = Mutex::new(State { locks, leased, ..State::default() });
-        Self { start: Instant::now(), scenario, recording, state }
+        Self { start: Instant::now(), scenario, recording, state, evidence: Mutex::default() }
+    }
+
+    pub(crate) fn now(&self) -> Duration {
+        self.start.elapsed()
+    }
+
+    pub(crate) fn evidence(&self) -> MutexGuard<'_, Evidence> {
+        self.evidence.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    /// Judges all answers. After a false one, the lines end with it.
+    pub(crate) fn judge(&self) -> Reasons {
+        judge(&self.scenario, &self.evidence()).unwrap_or_else(|FalseAnswer { at, what }| {
+            self.state().lines.retain(|(time, _)| *time <= at);
+            self.fail(what);
+            Reasons::new()
+        })
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
@@ -95,8 +115,7 @@ impl History {
     }
 
     pub(crate) fn line(&self, line: fmt::Arguments<'_>) {
-        let at = self.start.elapsed().as_secs_f64();
-        self.state().lines.push(format!("{at:9.3} {line}"));
+        self.state().lines.push((self.now(), line.to_string()));
     }
 
     /// A promise was broken.
@@ -123,7 +142,8 @@ impl History {
     /// The lines, the failure, and the counts.
     pub(crate) fn close(&self) -> (Vec<String>, Option<String>, Counts) {
         let mut state = self.state();
-        (std::mem::take(&mut state.lines), state.failure.take(), state.counts)
+        let lines = state.lines.iter().map(|(at, line)| format!("{:9.3} {line}", at.as_secs_f64())).collect();
+        (lines, state.failure.take(), state.counts)
     }
 
     /// Whether a storm, or what it left behind, could disturb a request at that time.

@@ -63,7 +63,7 @@ impl Task {
             How::Within(most) => Box::pin(async move { lock.lease(time).timeout(most).await.map(Some) }),
             _ => Box::pin(async move { lock.lease(time).await.map(Some) }),
         };
-        let error = match how.run(taking).await {
+        let error = match self.call(&[who], how, taking).await {
             Some(Ok(Some(lease))) => {
                 let (deadline, fence) = (Arc::new(LeaseDeadline::of(&lease)), lease.fence());
                 self.history.check(lease.remaining() <= time, || "a lease is longer than requested".to_owned());
@@ -165,6 +165,7 @@ impl Task {
             }
             1 if !lease.remaining().is_zero() => {
                 let guard = Arc::new(lease.into_guard());
+                self.note_guard(who, &guard);
                 self.history.continued(who.lock, call, HoldView::One(Arc::downgrade(&guard)));
                 let options = Options { max_hold: None, ..options.clone() };
                 self.hold(&options, who, &guard, 2).await;
@@ -176,6 +177,10 @@ impl Task {
                     !self.is_rough() && !self.scenario.has_break() && lease.remaining() > 2 * self.scenario.trip();
                 let left = deadline.remaining();
                 drop(deadline);
+                let has_run_out = !lease.is_held();
+                // The lease may be in any process by now.
+                let losses = || self.clients.iter().map(|client| client.metrics().lost).sum::<u64>();
+                let losses_before = losses();
                 match lease.release().await {
                     Err(error) if !error.is_lost() => {
                         let expected = error.is_transient() && self.is_rough();
@@ -183,6 +188,9 @@ impl Task {
                         self.expire(left, who).await;
                     }
                     released => {
+                        let is_counted = released.is_ok() || !has_run_out || losses() > losses_before;
+                        self.history
+                            .check(is_counted, || "a lease that had run out was not counted as lost".to_owned());
                         let known = released.is_ok() || !certain;
                         self.history.check(known, || "the store did not know a lease that was released".to_owned());
                         self.history.released(who.lock);

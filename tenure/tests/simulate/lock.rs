@@ -49,6 +49,10 @@ pub(crate) struct Requester {
 }
 
 impl Requester {
+    pub(crate) fn is_same_task(&self, other: &Self) -> bool {
+        self.process == other.process && self.task == other.task
+    }
+
     /// Whether it queues with the other tasks of its process, where that is on.
     pub(crate) fn is_local(&self) -> bool {
         self.permits == u32::MAX && self.owner.is_none() && self.method != Method::Lease

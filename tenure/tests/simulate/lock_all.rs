@@ -54,7 +54,7 @@ impl Task {
             How::Within(time) => Box::pin(async move { client.lock_all(locks).timeout(time).await.map(Some) }),
             _ => Box::pin(async move { client.lock_all(locks).await.map(Some) }),
         };
-        let error = match how.run(taking).await {
+        let error = match self.call(all, how, taking).await {
             Some(Ok(Some(guards))) => {
                 let guards = Arc::new(guards);
                 for (n, pending) in pending.into_iter().enumerate() {
@@ -114,7 +114,10 @@ impl Task {
             }
             _ => Some(guards.release().await),
         };
-        all.iter().for_each(|who| self.history.released(who.lock));
+        for who in all {
+            self.note_release(*who);
+            self.history.released(who.lock);
+        }
         match outcome {
             None | Some(Ok(())) => {}
             Some(Err(error)) if error.is_lost() => {

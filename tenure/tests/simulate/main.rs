@@ -4,11 +4,12 @@
 //! | file | |
 //! | --- | --- |
 //! | `scenario.rs` | what is drawn from a seed, from calm weather to disaster |
-//! | `aimed.rs` | a second scenario for some seeds, which aims at a rare situation |
+//! | `aimed/` | a second scenario for some seeds, which aims at a rare situation |
 //! | `play.rs` | plays a scenario to its end |
 //! | `task.rs`, `lock_all.rs`, `leases.rs`, `late_caller.rs` | what the tasks do |
 //! | `network.rs`, `store.rs` | the network between the clients and the store, which is the real [`Memory`](tenure::store::Memory) or a quorum or a ring of them |
 //! | `history.rs`, `lock.rs`, `pending.rs`, `hold_view.rs` | check all that happens |
+//! | `ledger.rs`, `judge/` | note each call, and afterwards demand a witness for each answer |
 //!
 //! The promises, and the weather in which they are checked:
 //!
@@ -29,7 +30,8 @@
 //! | if notifications to holders are lost, a kept lock delays a waiter by `keep_for` more | all; after a storm, when it has no effects any more |
 //! | if its process died, a kept lock would be free in the store after `keep_for`, or after `queue_ttl` if that is longer | calm and breeze |
 //! | a waiter is not overtaken, except as `pending.rs` describes | calm |
-//! | the store knows each hold that is released; a request fails only if the weather explains it | calm and breeze |
+//! | the store knows each hold that is released | calm and breeze |
+//! | "busy", an outage, a refused re-entry and the metrics are true, except as `judge/mod.rs` describes | all |
 //! | `lock_all` returns all locks or none, and never waits for ever | all |
 //! | a lease keeps its fence in each process, and lasts until its deadline | all but disaster |
 //! | the ticket of a released lease is refused | calm and breeze |
@@ -55,8 +57,10 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 mod aimed;
 mod history;
 mod hold_view;
+mod judge;
 mod late_caller;
 mod leases;
+mod ledger;
 mod lock;
 mod lock_all;
 mod network;
@@ -82,6 +86,7 @@ fn every_promise_is_kept_in_every_weather() {
     let first = number("TENURE_SEED").unwrap_or(0);
     let next = AtomicU64::new(0);
     let (failed, total) = (Mutex::new(None::<u64>), Mutex::new(Counts::default()));
+    let reasons = Mutex::new(judge::Reasons::new());
     let work = || {
         let mut counts = Counts::default();
         loop {
@@ -92,6 +97,9 @@ fn every_promise_is_kept_in_every_weather() {
             let played: Vec<_> = play(first + n, false).collect();
             // The drawn scenarios must be interesting without the aimed ones.
             counts.add(&played[0].counts);
+            for (reason, count) in played.iter().flat_map(|played| &played.reasons) {
+                *reasons.lock().unwrap().entry(*reason).or_default() += count;
+            }
             if played.iter().any(|played| played.failure.is_some()) {
                 let mut failed = failed.lock().unwrap();
                 *failed = Some(failed.map_or(first + n, |other| other.min(first + n)));
@@ -103,6 +111,7 @@ fn every_promise_is_kept_in_every_weather() {
     std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
     let total = *total.lock().unwrap();
     println!("{seeds} seeds from {first}: {total:?}");
+    println!("answers by reason: {:?}", reasons.lock().unwrap());
     let failed = *failed.lock().unwrap();
     if let Some(seed) = failed {
         let played: Vec<_> = play(seed, true).collect();

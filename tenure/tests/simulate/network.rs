@@ -18,14 +18,15 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tenure::internals::Env;
+use tenure::internals::{Cause, Env, because, cause};
 use tenure::record::{Entry, Inbox, Micros, Notification, NotificationKind, Op, Reply, RequestId};
-use tenure::store::{HoldListener, Hub, Memory, Quorum, Store, Wakeup, Watch};
+use tenure::store::{HoldListener, Hub, Lazy, Memory, Quorum, Store, Wakeup, Watch};
 use tenure::{Client, Error, ErrorKind, Key, Result};
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::history::{History, log};
+use crate::judge::evidence::{End, Exchange, Span, request_of};
 use crate::scenario::{Odds, Scenario};
 use crate::store::{SimulatedStore, name_of, name_of_lock, number_of};
 use crate::task::TICKS;
@@ -40,6 +41,8 @@ struct Inner {
     /// The store's clock.
     env: Env,
     state: Mutex<State>,
+    /// For each process, ends the requests that are in flight.
+    hang_ups: Vec<Notify>,
 }
 
 struct State {
@@ -61,6 +64,7 @@ struct Node {
     outbox: Arc<Outbox>,
     /// Since when it has lost no data.
     kept_since: Micros,
+    down_until: Instant,
 }
 
 /// The notifications to holders that a node has sent, and the network has not accepted yet.
@@ -98,12 +102,45 @@ struct Trip {
     noticed: bool,
 }
 
+/// An exchange in the evidence, which ends when this is dropped.
+struct NotedExchange<'a> {
+    history: &'a History,
+    index: usize,
+}
+
+impl<'a> NotedExchange<'a> {
+    fn begin(history: &'a History, store: &SimulatedStore, ops: &[(Key, Op)]) -> Self {
+        let only = if let [only] = ops { Some(only) } else { None };
+        let exchanges = &mut history.evidence().exchanges;
+        exchanges.push(Exchange {
+            process: store.process,
+            node: store.node,
+            lock: only.and_then(|(key, _)| number_of(key)),
+            request: only.and_then(|(_, op)| request_of(op)),
+            span: Span::open(history.now()),
+            is_struck: false,
+            end: End::GivenUp,
+        });
+        Self { history, index: exchanges.len() - 1 }
+    }
+
+    fn strike(&self) {
+        self.history.evidence().exchanges[self.index].is_struck = true;
+    }
+}
+
+impl Drop for NotedExchange<'_> {
+    fn drop(&mut self) {
+        self.history.evidence().exchanges[self.index].span.to = self.history.now();
+    }
+}
+
 impl Node {
     fn new(env: &Env) -> Self {
         let (memory, outbox) = (Memory::with_env(env.clone()), Arc::<Outbox>::default());
         let listener: Weak<Outbox> = Arc::downgrade(&outbox);
         memory.listen(listener);
-        Self { memory, outbox, kept_since: 0 }
+        Self { memory, outbox, kept_since: 0, down_until: Instant::now() }
     }
 }
 
@@ -141,7 +178,8 @@ impl Network {
             jumped: 0,
         };
         let (scenario, history) = (scenario.clone(), history.clone());
-        Self(Arc::new(Inner { scenario, history, start, env, state: Mutex::new(state) }))
+        let hang_ups = scenario.processes.iter().map(|_| Notify::new()).collect();
+        Self(Arc::new(Inner { scenario, history, start, env, state: Mutex::new(state), hang_ups }))
     }
 
     /// How long the store remembers the last fence of a free lock.
@@ -154,13 +192,27 @@ impl Network {
         let store = |node| Arc::new(SimulatedStore { network: self.clone(), process, node });
         let scenario = &self.0.scenario;
         if !scenario.is_quorum() {
-            return store(0);
+            return self.perhaps_lazy(process, SimulatedStore { network: self.clone(), process, node: 0 });
         }
         let quorum = if scenario.is_ring { Quorum::ring() } else { Quorum::builder() };
         let quorum = quorum.env(env.clone()).longest_ttl(scenario.longest(|lock| lock.ttl));
-        let quorum = quorum.node_timeout(3 * scenario.trip() + Duration::from_millis(5)).retention(self.retention());
+        let quorum = quorum.node_timeout(scenario.node_timeout()).retention(self.retention());
         let quorum = (0..scenario.nodes).fold(quorum, |quorum, node| quorum.node(node.to_string(), store(node)));
         Arc::new(quorum.build().expect("the options are valid"))
+    }
+
+    /// A lazy store takes one round trip to open.
+    fn perhaps_lazy(&self, process: usize, store: SimulatedStore) -> Arc<dyn Store> {
+        if !self.0.scenario.processes[process].is_lazy {
+            return Arc::new(store);
+        }
+        let limit = self.0.scenario.longest(|lock| lock.op_timeout);
+        let open = move |store: SimulatedStore| async move {
+            let connected = timeout(limit, store.network.send(&store, Arc::new([]))).await;
+            connected.map_err(|_| Error::new(ErrorKind::Unavailable, "the store does not accept the connection"))??;
+            Ok(store)
+        };
+        Arc::new(Lazy::with("memory", move || open(store.clone())))
     }
 
     pub(crate) fn watch(&self, store: &SimulatedStore, key: &Key, id: RequestId) -> Watch {
@@ -181,6 +233,14 @@ impl Network {
     pub(crate) fn cut(&self, process: usize, time: Duration, loud: bool) {
         let link = &mut self.state().links[process];
         (link.cut_until, link.loud) = (Instant::now() + time, loud);
+    }
+
+    pub(crate) fn hang_up(&self, process: usize) {
+        self.0.hang_ups[process].notify_waiters();
+    }
+
+    pub(crate) fn stop_node(&self, node: usize, time: Duration) {
+        self.state().nodes[node].down_until = Instant::now() + time;
     }
 
     pub(crate) fn pause(&self, process: usize, time: Duration) {
@@ -285,11 +345,39 @@ impl Network {
 
     /// Sends a request and waits for its answer.
     pub(crate) async fn send(&self, store: &SimulatedStore, ops: Arc<[(Key, Op)]>) -> Result<Vec<Reply>> {
+        let noted = NotedExchange::begin(&self.0.history, store, &ops);
+        let hang_up = self.0.hang_ups[store.process].notified();
+        let result = tokio::select! {
+            biased;
+            result = self.exchange(store, ops, &noted) => result,
+            () = hang_up => Err(because(Error::new(ErrorKind::NoReply, "the connection was closed"), Cause::HungUp)),
+        };
+        let end = match &result {
+            Ok(replies) => replies.first().map_or(End::OtherReply, |reply| End::of(reply.outcome)),
+            Err(error) if cause(error) == Cause::HungUp => End::HungUp,
+            Err(error) if error.is_ambiguous() => End::Broken,
+            Err(_) => End::Refused,
+        };
+        self.0.history.evidence().exchanges[noted.index].end = end;
+        result
+    }
+
+    async fn exchange(
+        &self,
+        store: &SimulatedStore,
+        ops: Arc<[(Key, Op)]>,
+        noted: &NotedExchange<'_>,
+    ) -> Result<Vec<Reply>> {
         let SimulatedStore { process, node, .. } = *store;
         self.running(process).await;
         let trip = self.slow_down(node, self.trip());
         let cut = self.is_cut(process);
-        if cut == Some(true) || (cut.is_none() && trip.refused) {
+        let is_refused = trip.refused || self.state().nodes[node].down_until > Instant::now();
+        let is_delayed = trip.there.max(trip.back) > self.0.scenario.trip();
+        if cut.is_some() || is_refused || is_delayed || trip.lost || trip.unanswered {
+            noted.strike();
+        }
+        if cut == Some(true) || (cut.is_none() && is_refused) {
             sleep(trip.there.min(self.0.scenario.trip())).await;
             return Err(Error::new(ErrorKind::Unavailable, "the store cannot be reached"));
         }
@@ -301,6 +389,9 @@ impl Network {
             drop(send_reply);
         }
         let reply = reply.await;
+        if reply.is_err() {
+            noted.strike();
+        }
         self.running(process).await;
         match reply {
             Ok(replies) => Ok(replies),
@@ -332,6 +423,8 @@ impl Network {
         }
         if !trip.unanswered && self.is_cut(process).is_none() {
             let _ = send_reply.send(replies);
+        } else {
+            drop(send_reply);
         }
         if let Some(later) = trip.again {
             sleep(later).await;
@@ -377,6 +470,10 @@ impl Network {
         let mut state = self.state();
         let State { nodes, relays, holders, senders, .. } = &mut *state;
         let seen = nodes[node].memory.read(key).now_or_never().expect("it does not wait").expect("it does not fail");
+        if let Some(lock) = number_of(key) {
+            let history = &self.0.history;
+            history.evidence().note_record(lock, node, &seen, history.now(), |id| senders[&id]);
+        }
         relays.retain_mut(|relay| {
             let notification = relay.from.next().now_or_never();
             if let Some(Wakeup::Granted(fence)) = notification {

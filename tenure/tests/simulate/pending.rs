@@ -85,6 +85,13 @@ impl Pending {
             }
         }
 
+        // A lease is no guard, and may be in another process by now.
+        let guards = lock.holds.iter().filter(is_shared).filter(|held| held.who.method != Method::Lease).count();
+        let max = history.scenario.locks[self.who.lock].max;
+        if guards > max as usize {
+            broken.push(format!("an owner has {guards} guards in one process, and a limit of {max}"));
+        }
+
         let was_passed_on = lock.given.contains_key(&(fence - 1));
         let is_kept = lock.idle_since.is_some() && was_passed_on;
         let is_exclusive = permits == limit;

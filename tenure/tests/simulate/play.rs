@@ -13,32 +13,39 @@ use tokio::time::{sleep, timeout};
 
 use crate::aimed;
 use crate::history::{Counts, History, log};
+use crate::judge::Reasons;
+use crate::judge::evidence::{Sample, Span};
 use crate::late_caller;
 use crate::network::Network;
 use crate::scenario::{Fault, Scenario, Weather};
 use crate::store::{name_of_lock, number_of};
-use crate::task::Task;
+use crate::task::{TICKS, Task};
 
 pub(crate) struct Played {
     pub(crate) scenario: Arc<Scenario>,
     pub(crate) lines: Vec<String>,
     pub(crate) failure: Option<String>,
     pub(crate) counts: Counts,
+    pub(crate) reasons: Reasons,
 }
 
-/// Plays the scenarios of a seed: the drawn one, and perhaps an aimed one. `recording` keeps the lines of their histories.
+/// Plays the scenarios of a seed: the drawn one, and perhaps aimed ones. `recording` keeps the lines of their histories.
 pub(crate) fn play(seed: u64, recording: bool) -> impl Iterator<Item = Played> {
-    once(Scenario::draw(seed)).chain(aimed::scenario(seed)).map(move |scenario| play_one(scenario.into(), recording))
+    once(Scenario::draw(seed))
+        .chain(aimed::scenario(seed))
+        .chain(aimed::answers::scenario(seed))
+        .map(move |scenario| play_one(scenario.into(), recording))
 }
 
 fn play_one(scenario: Arc<Scenario>, recording: bool) -> Played {
     let runtime: Runtime = Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
-    let (lines, failure, counts) = runtime.block_on(async {
+    runtime.block_on(async {
         let history = Arc::new(History::new(scenario.clone(), recording));
         perform(&scenario, &history).await;
-        history.close()
-    });
-    Played { scenario, lines, failure, counts }
+        let reasons = if history.has_failed() { Reasons::new() } else { history.judge() };
+        let (lines, failure, counts) = history.close();
+        Played { scenario, lines, failure, counts, reasons }
+    })
 }
 
 async fn perform(scenario: &Arc<Scenario>, history: &Arc<History>) {
@@ -67,7 +74,7 @@ async fn perform(scenario: &Arc<Scenario>, history: &Arc<History>) {
             aborts.iter().filter(|(process, _)| *process == killed).for_each(|(_, task)| task.abort());
         }
     };
-    let script = tokio::spawn(inject_faults(network.clone(), history.clone(), scenario.clone(), kill));
+    let script = tokio::spawn(inject_faults(network.clone(), history.clone(), clients.clone(), kill));
 
     check_all_ended(history, tasks.into_iter().map(|(_, task)| task), longest_play(scenario)).await;
     if history.has_failed() {
@@ -96,8 +103,7 @@ fn client(scenario: &Scenario, network: &Network, process: usize) -> Client {
     let env = Env::simulated(scenario.seed ^ ((process as u64 + 1) << 32));
     let mut store = network.store(process, &env);
     if let Some((failures, cool_down)) = scenario.processes[process].breaker {
-        let silence = scenario.locks.iter().map(|lock| lock.op_timeout / 2).min().expect("a lock");
-        let breaker = Breaker::builder(store).failures(failures).cool_down(cool_down).silence(silence);
+        let breaker = Breaker::builder(store).failures(failures).cool_down(cool_down).silence(scenario.silence());
         store = Arc::new(breaker.env(env.clone()).build().expect("the thresholds are valid"));
     }
     // A lease that is resumed from its ticket has these options.
@@ -147,6 +153,10 @@ async fn close(scenario: Arc<Scenario>, history: Arc<History>, locks: Client, pr
     log!(history, "p{process} is closed");
     let metrics = locks.metrics();
     history.count(|counts| counts.passed_on += metrics.passed_on);
+    // The ledger lacks the calls of a late caller.
+    if scenario.late_requests == 0 {
+        history.evidence().metrics_at_rest.insert(process, metrics.clone());
+    }
     // Guards that share a hold are lost together, and count once.
     let have_ended = metrics.acquired
         <= metrics.released + metrics.passed_on + metrics.lost + history.state().leased[process]
@@ -190,11 +200,16 @@ async fn check_nothing_is_left(scenario: &Scenario, history: &History, network: 
     }
 }
 
-async fn inject_faults(network: Network, history: Arc<History>, scenario: Arc<Scenario>, kill: impl Fn(usize)) {
+async fn inject_faults(network: Network, history: Arc<History>, clients: Arc<[Client]>, kill: impl Fn(usize)) {
+    let scenario = &history.scenario;
     for (after, fault) in &scenario.events {
         sleep(*after).await;
         log!(history, "{fault:?}");
+        let span = Span { from: history.now(), to: history.now() + fault.time() };
+        history.evidence().faults.push((span, *fault));
         match *fault {
+            Fault::HangUp { process } => network.hang_up(process),
+            Fault::NodeDown { node, time } => network.stop_node(node, time),
             Fault::Cut { process, time, loud } => network.cut(process, time, loud),
             Fault::Pause { process, time } => network.pause(process, time),
             Fault::Suspend { time } => {
@@ -207,7 +222,12 @@ async fn inject_faults(network: Network, history: Arc<History>, scenario: Arc<Sc
             }
             Fault::Down { time, empty } => {
                 (0..scenario.processes.len()).for_each(|process| network.cut(process, time, true));
-                sleep(time).await;
+                sleep(time - TICKS).await;
+                for (process, client) in clients.iter().enumerate() {
+                    let sample = Sample { process, at: history.now(), waiting: client.metrics().waiting };
+                    history.evidence().samples.push(sample);
+                }
+                sleep(TICKS).await;
                 if empty {
                     network.empty(0);
                 }

@@ -8,6 +8,11 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use crate::task::How;
+
+/// So many tasks of one process are a crowd.
+pub(crate) const CROWD: usize = 20;
+
 /// How many faults there are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Weather {
@@ -51,6 +56,10 @@ pub(crate) struct Scenario {
     pub(crate) polls_late: bool,
     /// The first process has one more task, which requests so many other locks at once, and polls them late.
     pub(crate) late_requests: usize,
+    /// All tasks begin their rounds together, so far apart.
+    pub(crate) beat: Option<Duration>,
+    /// A quorum gives its nodes this time for an answer, even if they need much less.
+    pub(crate) least_node_timeout: Duration,
     /// When the storm ends. From then on, the weather is a breeze.
     pub(crate) clear_at: Duration,
 }
@@ -69,6 +78,11 @@ pub(crate) struct Process {
     pub(crate) several: u32,
     /// The percentage of acquisitions that are leases.
     pub(crate) leases: u32,
+    /// How its tasks acquire, if they do not draw that.
+    pub(crate) always: Option<How>,
+    pub(crate) has_fallback: bool,
+    /// It connects with its first request.
+    pub(crate) is_lazy: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -143,6 +157,15 @@ pub(crate) enum Fault {
         time: Duration,
         loud: bool,
     },
+    /// The connections of a process close, with all requests that are in flight. New connections work at once.
+    HangUp {
+        process: usize,
+    },
+    /// A node of a quorum refuses all requests.
+    NodeDown {
+        node: usize,
+        time: Duration,
+    },
     /// A process sends and receives nothing.
     Pause {
         process: usize,
@@ -175,6 +198,14 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
+    /// For how long it has its effect.
+    pub(crate) fn time(&self) -> Duration {
+        match self {
+            Self::Cut { time, .. } | Self::Pause { time, .. } | Self::NodeDown { time, .. } => *time,
+            _ => self.lasts(),
+        }
+    }
+
     /// For how long the next fault waits for this one.
     fn lasts(&self) -> Duration {
         match self {
@@ -255,7 +286,7 @@ impl Scenario {
             // Operations are repeated while the answer to an earlier attempt is still awaited.
             locks.iter_mut().for_each(|lock| lock.op_timeout = shortest);
         }
-        Self {
+        let mut scenario = Self {
             seed,
             weather,
             nodes,
@@ -273,8 +304,49 @@ impl Scenario {
             is_only_slow: false,
             polls_late: rough && rng.random_bool(0.2),
             late_requests: 0,
+            beat: None,
+            least_node_timeout: Duration::ZERO,
             clear_at,
+        };
+        scenario.draw_clients(rng);
+        scenario
+    }
+
+    /// Gives some processes a fallback, a lazy store, a crowd of tasks, or a connection that closes.
+    fn draw_clients(&mut self, rng: &mut StdRng) {
+        let is_rough = self.weather >= Weather::Storm;
+        for (number, process) in self.processes.iter_mut().enumerate() {
+            process.has_fallback = rng.random_bool(0.3);
+            // The promises of good weather leave no time for a first connection.
+            process.is_lazy = is_rough && rng.random_bool(0.2) && self.nodes == 1;
+            if is_rough && !self.events.is_empty() && rng.random_bool(0.3) {
+                let index = rng.random_range(0..self.events.len());
+                let (before_next, _) = &mut self.events[index];
+                let before = before_next.mul_f64(rng.random());
+                *before_next -= before;
+                self.events.insert(index, (before, Fault::HangUp { process: number }));
+            }
         }
+        // In a crowd, a late task may inherit an early place in the queue. The order of calm weather does not model that.
+        if rng.random_bool(0.05) && self.weather > Weather::Calm {
+            let first = &mut self.processes[0];
+            first.tasks = vec![first.tasks[0]; CROWD];
+            first.rounds = 1;
+        }
+    }
+
+    pub(crate) fn node_timeout(&self) -> Duration {
+        self.least_node_timeout.max(3 * self.trip() + Duration::from_millis(5))
+    }
+
+    /// After this time without an answer, a breaker counts a cancelled request as a failure.
+    pub(crate) fn silence(&self) -> Duration {
+        self.locks.iter().map(|lock| lock.op_timeout / 2).min().expect("a lock")
+    }
+
+    /// How many nodes have to grant such a lock.
+    pub(crate) fn votes_needed(&self, kind: Kind) -> usize {
+        if self.is_ring { 1 } else { tenure::internals::votes_needed(self.nodes, kind.limit()) }
     }
 
     /// A quorum promises no fair queue.
@@ -359,7 +431,7 @@ impl Process {
             .then(|| (rng.random_range(1..=5), ms(scale * rng.random_range(0.1..2.0))));
         let (rounds, cancels) = (rng.random_range(1..=4), [0, 10, 50][rng.random_range(0..3)]);
         let (several, leases) = ([0, 0, 10, 40][rng.random_range(0..4)], [0, 0, 0, 30][rng.random_range(0..4)]);
-        Self { tasks, rounds, cancels, breaker, several, leases }
+        Self { tasks, rounds, cancels, breaker, several, leases, always: None, has_fallback: false, is_lazy: false }
     }
 }
 

@@ -10,6 +10,7 @@ use tenure::{Key, Result};
 
 use crate::network::Network;
 
+#[derive(Clone)]
 pub(crate) struct SimulatedStore {
     pub(crate) network: Network,
     pub(crate) process: usize,

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tenure::{Client, Error, ErrorKind, Guard, Lock, Loss, Result};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::history::{History, log};
 use crate::hold_view::HoldView;
@@ -100,7 +100,10 @@ impl Task {
             }
             let lock = self.rng.random_range(0..self.scenario.locks.len());
             let options = self.scenario.locks[lock].clone();
-            sleep(self.some(options.hold)).await;
+            match self.scenario.beat {
+                Some(beat) => sleep_until(self.history.start + (round + 1) * beat).await,
+                None => sleep(self.some(options.hold)).await,
+            }
             let who = self.requester(lock, &options, owner);
             let Process { several, leases, .. } = self.scenario.processes[self.process];
             match self.rng.random_range(0..100) {
@@ -151,6 +154,8 @@ impl Task {
         let builder = if who.owner.is_some() { builder.reentrant(options.max) } else { builder };
         let interval = options.interval.filter(|_| options.watchdog);
         let builder = if let Some(interval) = interval { builder.watchdog_interval(interval) } else { builder };
+        let has_fallback = self.scenario.processes[self.process].has_fallback && who.method != Method::Lease;
+        let builder = if has_fallback { self.with_fallback(builder, *who) } else { builder };
         builder.build().expect("the options are valid")
     }
 
@@ -160,6 +165,9 @@ impl Task {
     }
 
     pub(crate) fn how(&mut self, options: &Options) -> How {
+        if let Some(how) = self.scenario.processes[self.process].always {
+            return how;
+        }
         if self.rng.random_range(0..100) < self.scenario.processes[self.process].cancels {
             return match self.rng.random_range(0..3) {
                 0 => How::DropAfter(self.some(2 * options.hold)),
@@ -208,7 +216,7 @@ impl Task {
             How::Within(time) => Box::pin(async move { lock.lock().timeout(time).await.map(Some) }),
             _ => Box::pin(async move { lock.lock().await.map(Some) }),
         };
-        let error = match how.run(taking).await {
+        let error = match self.call(&[who], how, taking).await {
             Some(Ok(Some(guard))) => {
                 let guard = Arc::new(guard);
                 pending.granted(HoldView::One(Arc::downgrade(&guard)), guard.fence());
@@ -224,7 +232,7 @@ impl Task {
     /// Checks that a request without a grant ended in time, and with an expected error.
     pub(crate) fn not_granted(&self, how: How, options: &Options, start: Instant, error: Option<Error>) {
         if let Some(error) = error {
-            self.check_error(&error, how, options, start);
+            self.check_error(&error, how, options);
         }
         log!(self.history, "p{} t{} gave up", self.process, self.task);
         let most = match how {
@@ -241,8 +249,8 @@ impl Task {
             .check(took <= most + ticks || self.scenario.has_pause(), || format!("{how:?} took {took:?} of {most:?}"));
     }
 
-    /// Checks that the weather explains the error.
-    fn check_error(&self, error: &Error, how: How, options: &Options, begun: Instant) {
+    /// Checks that the call can have such an error. The judge looks for its cause.
+    fn check_error(&self, error: &Error, how: How, options: &Options) {
         log!(self.history, "p{} t{} got an error: {error}", self.process, self.task);
         let kind = error.kind();
         let expected = match kind {
@@ -252,16 +260,7 @@ impl Task {
             ErrorKind::Deadlock | ErrorKind::ReentryLimit => true,
             // The lock was broken before the client learned of its grant.
             ErrorKind::Lost => self.scenario.has_break(),
-            ErrorKind::NoReply | ErrorKind::Unavailable if self.history.is_troubled(begun) => true,
-            // Competing requests may split the votes.
-            ErrorKind::NoReply | ErrorKind::Unavailable if self.scenario.is_quorum() => true,
-            // The wait may end before the answer to its last request.
-            ErrorKind::Unavailable if matches!(how, How::Within(_)) => true,
-            // A breaker that opened in the storm refuses all requests but one, until that one succeeds. Retries can end before.
-            ErrorKind::Unavailable => {
-                let has_breaker = self.scenario.processes[self.process].breaker.is_some();
-                has_breaker && (how.is_try() || options.retry.is_some())
-            }
+            ErrorKind::NoReply | ErrorKind::Unavailable => true,
             _ => false,
         };
         self.history.check(expected, || format!("{how:?} ended with {kind:?}: {error}"));
@@ -347,6 +346,7 @@ impl Task {
             1 => poll_times(self.rng.random_range(0..5), guard.release()).await,
             _ => Some(guard.release().await),
         };
+        self.note_release(who);
         self.history.released(who.lock);
         self.network.check_later(who.lock);
         match outcome {

@@ -1,5 +1,7 @@
 //! Scenarios that aim at situations which [`Scenario::draw`] rarely meets. They have the same tasks and the same checks.
 
+pub(crate) mod answers;
+
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -135,12 +137,24 @@ fn calm(seed: u64) -> Scenario {
         is_only_slow: false,
         polls_late: false,
         late_requests: 0,
+        beat: None,
+        least_node_timeout: Duration::ZERO,
         clear_at: Duration::ZERO,
     }
 }
 
 fn process() -> Process {
-    Process { tasks: vec![None], rounds: 4, cancels: 0, breaker: None, several: 0, leases: 0 }
+    Process {
+        tasks: vec![None],
+        rounds: 4,
+        cancels: 0,
+        breaker: None,
+        several: 0,
+        leases: 0,
+        always: None,
+        has_fallback: false,
+        is_lazy: false,
+    }
 }
 
 fn mutex() -> Options {
