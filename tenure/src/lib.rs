@@ -7,13 +7,13 @@
 //! let client = tenure::open("memory:").await?; // or redis://localhost, sqlite:locks.db, …
 //!
 //! // This waits for the lock, renews it during the work, and releases it. If the lock is lost, it stops the work.
-//! client.lock("invoice-42").run(|guard| pay(guard.fence())).await?;
+//! client.lock("search-index").run(|guard| rebuild_index(guard.fence())).await?;
 //! # Ok(())
 //! # }
 //!
 //! // Send the fence with every read and write, so that the resource can refuse a holder that comes too late.
-//! async fn pay(fence: tenure::Fence) -> std::io::Result<()> {
-//!     println!("paying invoice 42 with fence {fence}");
+//! async fn rebuild_index(fence: tenure::Fence) -> std::io::Result<()> {
+//!     println!("rebuilding the index with fence {fence}");
 //!     Ok(())
 //! }
 //! ```

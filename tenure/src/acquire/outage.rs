@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::env::Moment;
-use crate::base::error::Error;
+use crate::base::error::{Cause, Error};
 use crate::telemetry::event::EventKind;
 
 /// An outage that lasts for so long is reported.
@@ -18,7 +18,7 @@ const BRIEF_STALL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Outage {
     failures: Option<Arc<Failures>>,
-    /// The store's last answer was that the lock is busy, and since then only timeouts have cut requests off.
+    /// The store's last answer was that the lock is busy, and since then it has only been silent.
     follows_busy_answer: bool,
 }
 
@@ -63,7 +63,8 @@ impl Outage {
     /// Adds the failure of a request that was sent at `sent`. Returns an event if the outage has just become a long
     /// one.
     pub(crate) fn add_failure(&mut self, error: &Error, sent: Moment, now: Moment) -> Option<EventKind> {
-        self.follows_busy_answer = false;
+        // The nodes of a quorum have a limit of their own, which passes within a brief stall.
+        self.follows_busy_answer &= error.cause() == Cause::Silent;
         self.add(error, sent, now)
     }
 

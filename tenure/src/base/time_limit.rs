@@ -22,32 +22,37 @@ const LATENESS_OF_FREEZE: Duration = Duration::from_millis(100);
 const EXTRA_TIME_AFTER_FREEZE: Duration = Duration::from_millis(250);
 
 tokio::task_local! {
-    /// Tells a store whether its caller limits the time of the present operation. No argument can say that, because the
+    /// Tells a store how much time its caller allows for the present operation. No argument can say that, because the
     /// user may have put a wrapper between the client and the store.
-    static CALLER_HAS_TIMER: bool;
+    static LIMIT_OF_CALLER: Option<Duration>;
+}
+
+/// The time that the caller allowed when it began the present operation; `None` if it has no timer.
+pub(crate) fn limit_of_caller() -> Option<Duration> {
+    LIMIT_OF_CALLER.try_with(|limit| *limit).unwrap_or(None)
 }
 
 /// Whether the caller limits the time of the present operation. A store then adds no limit of its own for the answer.
 #[cfg(feature = "redis")]
 pub(crate) fn caller_has_timer() -> bool {
-    CALLER_HAS_TIMER.try_with(|has_timer| *has_timer).unwrap_or(false)
+    limit_of_caller().is_some()
 }
 
 /// Tells the store that the caller limits the time of `work`, so that the store adds no limit of its own.
 pub(crate) fn under_timer_of_caller<F: Future>(work: F) -> impl Future<Output = F::Output> {
-    CALLER_HAS_TIMER.scope(true, work)
+    LIMIT_OF_CALLER.scope(Some(Duration::MAX), work)
 }
 
 /// Leaves the time limits of `work` to the store. A listing needs that, because only the store sees each of its many
 /// answers.
 pub(crate) fn under_limits_of_store<F: Future>(work: F) -> impl Future<Output = F::Output> {
-    CALLER_HAS_TIMER.scope(false, work)
+    LIMIT_OF_CALLER.scope(None, work)
 }
 
 /// Lets `work` stay under the timer of the present operation, if that has one, although another task runs it.
 #[cfg(feature = "redis")]
 pub(crate) fn under_same_timer<F: Future>(work: F) -> impl Future<Output = F::Output> {
-    CALLER_HAS_TIMER.scope(caller_has_timer(), work)
+    LIMIT_OF_CALLER.scope(limit_of_caller(), work)
 }
 
 pub(crate) enum Timed<T> {
@@ -68,14 +73,14 @@ pub(crate) fn wait<'a, T: Send + 'static>(
     compute_due_at: impl Fn() -> Moment + 'a,
     answer: impl Future<Output = Result<T>> + Send + 'static,
 ) -> impl Future<Output = Timed<T>> + 'a {
-    let answer = under_timer_of_caller(answer);
+    let sent = env.now();
+    let mut due_at = compute_due_at();
+    let answer = LIMIT_OF_CALLER.scope(Some(due_at - sent), answer);
     // The operation is boxed outside of the async block, so that the caller's future stays small.
     let mut answer: BoxFuture<'static, Result<T>> = Box::pin(answer);
 
     async move {
-        let sent = env.now();
         let mut now = sent;
-        let mut due_at = compute_due_at();
         loop {
             let mut answered = env.timeout(due_at - now, &mut answer).await;
             now = env.now();

@@ -60,10 +60,12 @@ impl Lock {
     /// This method ignores [`retry`](LockBuilder::retry), which applies when you wait for the lock. A lock that nobody
     /// uses can count as busy in three cases:
     ///
-    /// * Another task of this client is asking for it, and the client knows of no outage yet.
+    /// * Another task of this client is asking for it, and the client knows of no outage yet. It knows of one after
+    ///   three failures in a row, or if a task that waits for this lock has met it. In a Redis Cluster, each answer of
+    ///   another shard ends such a row. The asking task itself always gets the error.
     /// * A client [keeps](LockBuilder::keep_for) it. This is likely if the try has no `keep_for` itself.
     /// * A node of a quorum has voted for another request, which then does not win. If tries split the votes, one of
-    ///   them votes again, but only three times, and within the `node_timeout`.
+    ///   them votes again, but only three times, and within a fifth of the `op_timeout`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -83,8 +85,8 @@ impl Lock {
     /// [`Deadlock`](ErrorKind::Deadlock), [`ReentryLimit`](ErrorKind::ReentryLimit) or
     /// [`Mismatch`](ErrorKind::Mismatch) if the store refuses the request. Another kind if the store fails. After
     /// [`NoReply`](ErrorKind::NoReply) the client undoes in the background what the store may have done. A
-    /// [`Breaker`](crate::store::Breaker) and a quorum do not ask a node that has just failed, so an error can outlast
-    /// its outage by the cool-down, or by about 2 s.
+    /// [`Breaker`](crate::store::Breaker) and a quorum do not ask a node that has just failed, so errors go on after
+    /// an outage until one request has found the node working.
     ///
     /// # Cancel safety
     ///
@@ -128,7 +130,7 @@ impl Lock {
     /// asked when the store has failed for the lock's ttl, and for 10 s at least.
     ///
     /// A task that takes its own lock again waits for ever, unless it has an [owner](crate::Client::owner). After a
-    /// minute, any wait logs a warning. A client warns of ten locks in a minute at most, and of each only once.
+    /// minute, the wait logs a warning. A client warns of ten locks in a minute at most, and of each once a minute.
     ///
     /// # Cancel safety
     ///

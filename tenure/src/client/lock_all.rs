@@ -18,6 +18,7 @@ use crate::client::client::Client;
 use crate::client::guard::{Guard, Guards};
 use crate::client::lock::Lock;
 use crate::client::wait::Wait;
+use crate::record::Permits;
 
 impl Client {
     /// Takes all of the locks if all are free now, or none. Returns `None` if one is busy. The requests are sent
@@ -91,7 +92,7 @@ impl Client {
     /// free, [`try_lock_all`](Self::try_lock_all) is faster.
     ///
     /// Once a lock has met an outage and has [fallen back](crate::LockBuilder::fallback), each later lock on that node
-    /// that gets no answer in time fails with the same error.
+    /// that gets no answer in time fails with the same error, until one of them is granted.
     ///
     /// If a hold is lost while others are waited for, as may happen without renewals, it is taken again.
     /// [`max_hold`](crate::LockBuilder::max_hold) counts for each lock from when it was granted: allow enough time for
@@ -100,7 +101,7 @@ impl Client {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] as from [`try_lock_all`](Self::try_lock_all), and those of [`Lock::lock`] for each of the
-    /// locks.
+    /// locks. The earlier locks are then released in the background.
     ///
     /// # Cancel safety
     ///
@@ -155,10 +156,10 @@ pub(crate) async fn lock_all(client: &Arc<ClientCore>, locks: &[Lock], timeout: 
 
     // `acquired[i]` is the guard of `wanted[i]`.
     let mut acquired: Vec<Acquired> = Vec::new();
-    let mut outages = HashMap::new();
+    let mut failures = HashMap::new();
     while acquired.len() < wanted.len() {
         let next = &wanted[acquired.len()];
-        let guard = acquire(next.lock, give_up_at.unwrap_or(NEVER), &mut outages).await?;
+        let guard = acquire(next.lock, give_up_at.unwrap_or(NEVER), &mut failures).await?;
         acquired.push(Acquired { position: next.position, guard });
 
         // While we waited for `next`, we may have lost an earlier lock. We must not wait for the lost lock while we
@@ -178,16 +179,34 @@ pub(crate) async fn lock_all(client: &Arc<ClientCore>, locks: &[Lock], timeout: 
     Ok(Guards(acquired.into_iter().map(|acquired| acquired.guard).collect()))
 }
 
-/// Acquires one of several locks. `outages` has the error of each node that has failed an earlier lock.
+/// An earlier lock of the same call, which its node has failed.
+struct Failure<'a> {
+    lock: &'a Lock,
+    error: Error,
+}
+
+impl Failure<'_> {
+    /// Whether that lock at the same node would fail too. A semaphore with more permits needs at least as many votes.
+    fn applies_to(&self, lock: &Lock) -> bool {
+        let limit = |lock: &Lock| lock.request.terms.permits.limit();
+        self.error.is_outage() || (limit(self.lock)..Permits::ALL).contains(&limit(lock))
+    }
+}
+
+/// Acquires one of several locks. `failures` has the last one of each node that has granted nothing since.
 ///
-/// That lock may have used up the timeout before it fell back. This one then has no time to meet the outage itself.
-async fn acquire(lock: &Lock, give_up_at: Moment, outages: &mut HashMap<usize, Error>) -> Result<Guard> {
+/// An earlier lock may have used up the timeout before it fell back. This one then has no time to meet the outage itself.
+async fn acquire<'a>(lock: &'a Lock, give_up_at: Moment, failures: &mut HashMap<usize, Failure<'a>>) -> Result<Guard> {
     let node = lock.client.store.inner.node_of(lock.request.key());
-    match lock.wait(give_up_at, outages.get(&node)).await {
-        Ok(held) => Ok(Guard::new(held)),
+    let earlier = failures.get(&node).filter(|failure| failure.applies_to(lock));
+    match lock.wait(give_up_at, earlier.map(|failure| &failure.error)).await {
+        Ok(held) => {
+            failures.remove(&node);
+            Ok(Guard::new(held))
+        }
         Err(error) => {
-            if error.is_outage() {
-                outages.insert(node, error.clone());
+            if error.is_transient() {
+                failures.insert(node, Failure { lock, error: error.clone() });
             }
             lock.fall_back_after_wait(error, give_up_at).await
         }

@@ -20,18 +20,18 @@ use crate::client::wait::Wait;
 
 impl LockBuilder {
     /// Waits for the lock, runs `work`, and releases the lock. If the lock is lost, the work is dropped at its next
-    /// `await`.
+    /// `await`. For work that must not be cancelled, such as a payment, see [`Guard::run`].
     ///
     /// ```
-    /// # async fn pay(_: u32, _: tenure::Fence) -> std::io::Result<u32> { Ok(1) }
+    /// # async fn rebuild_index(_: tenure::Fence) -> std::io::Result<u32> { Ok(1) }
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let client = tenure::open("memory:").await?;
-    /// let receipt = client.lock("order-7").run(async |guard| {
-    ///     let receipt = pay(7, guard.fence()).await?;
-    ///     Ok::<_, Box<dyn std::error::Error>>(receipt)
+    /// let pages = client.lock("search-index").run(async |guard| {
+    ///     let pages = rebuild_index(guard.fence()).await?;
+    ///     Ok::<_, Box<dyn std::error::Error>>(pages)
     /// }).await?;
-    /// # assert_eq!(receipt, 1);
+    /// # assert_eq!(pages, 1);
     /// # Ok(())
     /// # }
     /// ```
@@ -56,8 +56,7 @@ impl LockBuilder {
     ///
     /// The client always notices an expiry. But if the store loses the lock without a notification, and the hold then
     /// stays in this process (another task waits for it, its owner has another guard, or `keep_for` keeps it), only the
-    /// next renewal finds that out. [`local_queue(false)`](Self::local_queue) keeps a hold from passing to another task.
-    /// In the other cases, end the work with [`Guard::refresh`].
+    /// next renewal finds that out. To find it out at once, end the work with [`Guard::refresh`], and ignore its error.
     ///
     /// # Cancel safety
     ///
@@ -245,12 +244,16 @@ impl Guard {
     /// server is: the task then keeps the lock until the work has ended.
     ///
     /// ```
-    /// # async fn pay(_: u32, _: tenure::Fence) -> std::io::Result<u32> { Ok(1) }
+    /// # async fn pay(_: u32, _: &str) -> std::io::Result<u32> { Ok(1) }
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let client = tenure::open("memory:").await?;
-    /// let guard = client.lock("order-7").local_queue(false).await?; // after this error, the work has not begun
-    /// let payment = tokio::spawn(guard.run(|guard| pay(7, guard.fence())));
+    /// let guard = client.lock("order-7").await?; // after this error, the work has not begun
+    /// let payment = tokio::spawn(guard.run(async |guard| {
+    ///     let paid = pay(7, "pay-order-7").await; // after a lost lock, only this idempotency key prevents a second charge
+    ///     let _ = guard.refresh().await; // finds a loss, which `run` then reports
+    ///     paid
+    /// }));
     /// let receipt = payment.await??; // after these, some or all of it may be done
     /// # assert_eq!(receipt, 1);
     /// # Ok(())

@@ -31,7 +31,7 @@ impl<T> Wait<T> {
     /// end. Otherwise the error is [`Timeout`](crate::ErrorKind::Timeout): the lock was busy, or the time was too short
     /// for the store's answer. For no wait at all, use [`try_lock`](crate::Lock::try_lock).
     ///
-    /// * If the store's last answer was that the lock is busy, and the next request has only gone unanswered for less
+    /// * If the store's last answer to this wait was that the lock is busy, and the next request has only gone unanswered for less
     ///   than a second, the error is `Timeout`. So a brief stall starts no [fallback](crate::LockBuilder::fallback).
     /// * Otherwise an answer that takes three times as long as usual counts as an outage. So does a first connection
     ///   of [`Lazy`](crate::store::Lazy) that outlasts a timeout of 150 ms or more.

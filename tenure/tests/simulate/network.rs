@@ -196,7 +196,7 @@ impl Network {
         }
         let quorum = if scenario.is_ring { Quorum::ring() } else { Quorum::builder() };
         let quorum = quorum.env(env.clone()).longest_ttl(scenario.longest(|lock| lock.ttl));
-        let quorum = quorum.node_timeout(scenario.node_timeout()).retention(self.retention());
+        let quorum = quorum.node_timeout(3 * scenario.trip() + Duration::from_millis(5)).retention(self.retention());
         let quorum = (0..scenario.nodes).fold(quorum, |quorum, node| quorum.node(node.to_string(), store(node)));
         Arc::new(quorum.build().expect("the options are valid"))
     }

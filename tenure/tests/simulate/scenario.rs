@@ -58,8 +58,6 @@ pub(crate) struct Scenario {
     pub(crate) late_requests: usize,
     /// All tasks begin their rounds together, so far apart.
     pub(crate) beat: Option<Duration>,
-    /// A quorum gives its nodes this time for an answer, even if they need much less.
-    pub(crate) least_node_timeout: Duration,
     /// When the storm ends. From then on, the weather is a breeze.
     pub(crate) clear_at: Duration,
 }
@@ -305,7 +303,6 @@ impl Scenario {
             polls_late: rough && rng.random_bool(0.2),
             late_requests: 0,
             beat: None,
-            least_node_timeout: Duration::ZERO,
             clear_at,
         };
         scenario.draw_clients(rng);
@@ -333,10 +330,6 @@ impl Scenario {
             first.tasks = vec![first.tasks[0]; CROWD];
             first.rounds = 1;
         }
-    }
-
-    pub(crate) fn node_timeout(&self) -> Duration {
-        self.least_node_timeout.max(3 * self.trip() + Duration::from_millis(5))
     }
 
     /// After this time without an answer, a breaker counts a cancelled request as a failure.

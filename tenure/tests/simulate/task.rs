@@ -259,7 +259,9 @@ impl Task {
             }
             ErrorKind::Deadlock | ErrorKind::ReentryLimit => true,
             // The lock was broken before the client learned of its grant.
-            ErrorKind::Lost => self.scenario.has_break(),
+            ErrorKind::Lost if self.scenario.has_break() => true,
+            // One hold of `try_lock_all` has expired before the last grant.
+            ErrorKind::Lost => how.is_try() && self.scenario.locks.len() > 1 && self.scenario.weather >= Weather::Storm,
             ErrorKind::NoReply | ErrorKind::Unavailable => true,
             _ => false,
         };

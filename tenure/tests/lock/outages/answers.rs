@@ -82,3 +82,16 @@ async fn an_error_says_if_the_retries_have_ended_the_wait_before_its_timeout() {
         assert_eq!(error.to_string().contains("retries were used up"), is_early, "{error}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_grant_ends_the_outage_of_several_locks() {
+    let (client, store) = client();
+    store.hang_on(|name| name == "a");
+    store.delay(ms(20));
+    let locks = ["a", "b", "c"].map(|name| {
+        let lock = client.lock(name).op_timeout(ms(100)).retry_every(0, ms(1));
+        lock.fallback(async |_, _| Ok(Fallback::Unlocked)).build().unwrap()
+    });
+    let error = client.lock_all(&locks).timeout(ms(130)).await.unwrap_err();
+    assert!(error.to_string().contains("\"c\" may be free"), "{error}");
+}

@@ -245,3 +245,22 @@ fn invalid_thresholds_are_refused() {
     assert_eq!(refusal(|b| b.cool_down(Duration::ZERO)), "cool_down of 0s is out of range: give 1ms to 1h");
     assert_eq!(refusal(|b| b.silence(Duration::ZERO)), "silence of 0s is out of range: give 1ms to 10m");
 }
+
+#[tokio::test(start_paused = true)]
+async fn tries_behind_the_trial_get_its_truth() {
+    for (fault, expected) in [(Fault::None, (1, 7)), (Fault::Refuse, (0, 0))] {
+        let (_, faulty, client) = guarded();
+        faulty.fault(Fault::Refuse);
+        faulty.delay(ms(30));
+        for _ in 0..3 {
+            client.try_lock("a").await.unwrap_err();
+        }
+        faulty.fault(fault);
+        sleep(15 * COOL).await;
+
+        let tries = futures_util::future::join_all((0..8).map(|_| client.try_lock("a"))).await;
+        let held = tries.iter().filter(|tried| matches!(tried, Ok(Some(_)))).count();
+        let busy = tries.iter().filter(|tried| matches!(tried, Ok(None))).count();
+        assert_eq!((held, busy), expected, "{tries:?}");
+    }
+}

@@ -6,5 +6,6 @@ mod breaker;
 mod closing;
 mod contention;
 mod crowds;
+mod outages;
 mod releasing;
 mod tries;

@@ -36,7 +36,9 @@ fn one_of_several_tries_gets_a_free_lock() {
 
 #[tokio::test(start_paused = true)]
 async fn a_try_of_a_lock_that_its_home_has_missed_says_busy_and_leaves_nothing() {
-    for (distance, others_fail) in [(1, false), (40, false), (100, false), (20, true)] {
+    for (distance, limit, others_fail, expected_rounds) in
+        [(1, 2_000, false, 4), (40, 2_000, false, 4), (40, 150, false, 1), (100, 800, false, 1), (20, 2_000, true, 2)]
+    {
         let nodes = nodes(3);
         let peer = Peer::of(&nodes, 1);
         let nodes = home_first(&peer, nodes).await;
@@ -46,7 +48,7 @@ async fn a_try_of_a_lock_that_its_home_has_missed_says_busy_and_leaves_nothing()
         peer.delay(ms(distance));
         nodes[0].take_done();
 
-        let tried = tokio::spawn(peer.locks.lock("a").ttl(secs(5)).op_timeout(ms(800)).try_lock());
+        let tried = tokio::spawn(peer.locks.lock("a").ttl(secs(5)).op_timeout(ms(limit)).try_lock());
         if others_fail {
             sleep(ms(distance + 10)).await;
             for node in &nodes[1..] {
@@ -56,6 +58,6 @@ async fn a_try_of_a_lock_that_its_home_has_missed_says_busy_and_leaves_nothing()
         assert!(tried.await.unwrap().unwrap().is_none(), "{distance} ms");
         assert_eq!(nodes[0].crowd("a"), (0, 0));
         let rounds = nodes[0].take_done().iter().filter(|op| matches!(op, Op::Acquire(_))).count();
-        assert!((2..=4).contains(&rounds), "{rounds} rounds at {distance} ms");
+        assert_eq!(rounds, expected_rounds, "{distance} ms away, with a limit of {limit} ms");
     }
 }

@@ -10,12 +10,13 @@ use crate::task::How;
 const EVERY: u64 = 8;
 const BEAT: Duration = Duration::from_millis(500);
 const BREAKER: Option<(u32, Duration)> = Some((5, Duration::from_secs(2)));
-const AIMS: [fn(Scenario) -> Scenario; 8] = [
+const AIMS: [fn(Scenario) -> Scenario; 9] = [
     tries_in_an_outage,
     waits_in_an_outage,
     several_in_an_outage,
     tries_at_one_moment,
     stall_at_the_timeout,
+    silence_at_the_timeout,
     one_connection_closes,
     semaphore_lacks_a_node,
     one_owner_in_many_tasks,
@@ -45,7 +46,7 @@ fn several_in_an_outage(storm: Scenario) -> Scenario {
 
 fn tries_at_one_moment(storm: Scenario) -> Scenario {
     let processes = vec![Process { always: Some(How::Try), rounds: 8, ..process() }; 3];
-    Scenario { nodes: 3, delay: (3, 12), least_node_timeout: BEAT / 2, processes, ..storm }
+    Scenario { nodes: 3, delay: (3, 12), processes, ..storm }
 }
 
 /// The waiters ask once a second, and their last request takes 0.6 s.
@@ -55,6 +56,14 @@ fn stall_at_the_timeout(storm: Scenario) -> Scenario {
     let waiters = Process { rounds: 1, ..crowd(How::Within(Duration::from_millis(2_300))) };
     let lock = Options { ttl: 5 * TTL, queue_ttl: 6 * BEAT, hold: 5 * TTL, ..mutex() };
     Scenario { processes: vec![waiters; 2], locks: vec![lock], slowdowns: vec![slowdown], ..storm }
+}
+
+/// The last request of a single waiter goes unanswered for 1.3 s.
+fn silence_at_the_timeout(storm: Scenario) -> Scenario {
+    let mut stall = stall_at_the_timeout(storm);
+    stall.slowdowns[0].adds = (TTL, TTL);
+    let how = How::Within(Duration::from_millis(3_300));
+    Scenario { processes: vec![Process { rounds: 1, always: Some(how), ..process() }; 2], ..stall }
 }
 
 fn one_connection_closes(storm: Scenario) -> Scenario {

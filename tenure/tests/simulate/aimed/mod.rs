@@ -138,7 +138,6 @@ fn calm(seed: u64) -> Scenario {
         polls_late: false,
         late_requests: 0,
         beat: None,
-        least_node_timeout: Duration::ZERO,
         clear_at: Duration::ZERO,
     }
 }

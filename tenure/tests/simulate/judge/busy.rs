@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::evidence::{Answer, End, Entry, Span};
 use super::{Case, Reason};
 use crate::scenario::Fault;
+use crate::task::TICKS;
 
 /// After so many failures in a row, a client knows of an outage.
 const FAILURES_UNTIL_DOWN: u32 = 3;
@@ -83,7 +84,8 @@ fn has_heard_busy(case: &Case<'_>, span: Span) -> bool {
 fn is_needless_split(case: &Case<'_>) -> bool {
     let mut span = case.call.span;
     for call in case.rivals().chain([case.call]) {
-        let had_time = call.span.length() < case.scenario.node_timeout();
+        let had_time =
+            call.span.length() < (case.scenario.locks[case.who.lock].op_timeout / 5).saturating_sub(2 * TICKS);
         if !(call.how.is_try() && call.parts.len() == 1 && call.answer == Answer::Busy && had_time) {
             return false;
         }

@@ -8,7 +8,7 @@ use tenure::Metrics;
 use super::evidence::{Answer, Call, Evidence, Span};
 use super::{Case, FalseAnswer, Reason, outage};
 use crate::lock::{Method, Requester};
-use crate::scenario::Scenario;
+use crate::scenario::{Scenario, Weather};
 use crate::task::How;
 
 /// The limit counts an owner's guards, and its requests in the store.
@@ -51,9 +51,9 @@ pub(super) fn check_waiting(scenario: &Scenario, evidence: &Evidence) -> Result<
     Ok(())
 }
 
-pub(super) fn check_at_rest(evidence: &Evidence) -> Result<(), FalseAnswer> {
+pub(super) fn check_at_rest(scenario: &Scenario, evidence: &Evidence) -> Result<(), FalseAnswer> {
     for (process, metrics) in &evidence.metrics_at_rest {
-        if let Some(name) = false_metric(evidence, *process, metrics) {
+        if let Some(name) = false_metric(scenario, evidence, *process, metrics) {
             let what = format!("the metric `{name}` of p{process} differs from its tasks' ledger: {metrics:?}");
             return Err(FalseAnswer { at: Duration::MAX, what });
         }
@@ -61,7 +61,7 @@ pub(super) fn check_at_rest(evidence: &Evidence) -> Result<(), FalseAnswer> {
     Ok(())
 }
 
-fn false_metric(evidence: &Evidence, process: usize, metrics: &Metrics) -> Option<&'static str> {
+fn false_metric(scenario: &Scenario, evidence: &Evidence, process: usize, metrics: &Metrics) -> Option<&'static str> {
     let calls = || evidence.calls.iter().filter(|call| call.process == process);
     let count = |answer| calls().filter(|call| call.answer == answer).count() as u64;
     let granted = count(Answer::Granted);
@@ -88,6 +88,16 @@ fn false_metric(evidence: &Evidence, process: usize, metrics: &Metrics) -> Optio
             // A hold may begin before its call returns.
             let in_calls: Duration = calls().map(|call| call.span.length()).sum();
             checks.push(("hold", metrics.hold.sum <= time_held(evidence, process) + in_calls));
+            // Each guard that is not lost was held until its release, which may have taken an `op_timeout`.
+            let longest = evidence
+                .guards
+                .iter()
+                .filter(|guard| guard.who.process == process)
+                .map(|guard| guard.span.length())
+                .max();
+            let is_certain = metrics.lost == 0 && scenario.weather < Weather::Storm;
+            let least = longest.unwrap_or_default().saturating_sub(scenario.longest(|lock| lock.op_timeout));
+            checks.push(("hold", !is_certain || metrics.hold.sum >= least));
         }
     }
     checks.into_iter().find(|(_, is_true)| !is_true).map(|(name, _)| name)

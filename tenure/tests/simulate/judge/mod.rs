@@ -65,11 +65,22 @@ pub(crate) fn judge(scenario: &Scenario, evidence: &Evidence) -> Result<Reasons,
         if matches!(call.answer, Answer::Busy | Answer::MayBeFree) && outage::is_wait_in_outage(&cases[0]) {
             demand(&outage::reason_for_timeout, "a wait in an outage ended with a timeout")?;
         }
-        if call.answer == Answer::Outage || !call.fallbacks.is_empty() {
+        if matches!(call.answer, Answer::Busy | Answer::MayBeFree) && outage::is_long_silence(&cases[0]) {
+            return Err(false_answer("a long silence ended with a timeout"));
+        }
+        if call.answer == Answer::Outage {
             demand(&outage::reason, "a store that works was called down")?;
-            if outage::is_brief_stall(&cases[0]) {
-                return Err(false_answer("a brief stall turned a busy lock into an outage"));
+        }
+        if let Some(first) = call.fallbacks.first() {
+            // The later locks of a wait may fail with the error of the first.
+            let locks = if call.how.is_try() { &call.fallbacks[..] } else { std::slice::from_ref(first) };
+            for lock in locks {
+                let find = |case: &Case<'_>| if case.who.lock == *lock { outage::reason(case) } else { None };
+                demand(&find, "a lock fell back although its store works")?;
             }
+        }
+        if matches!(call.answer, Answer::Outage | Answer::Degraded) && outage::is_brief_stall(&cases[0]) {
+            return Err(false_answer("a brief stall turned a busy lock into an outage"));
         }
         if call.answer == Answer::ReentryLimit {
             demand(&counts::reason_for_limit, "an owner was refused below its limit")?;
@@ -77,7 +88,7 @@ pub(crate) fn judge(scenario: &Scenario, evidence: &Evidence) -> Result<Reasons,
     }
 
     counts::check_waiting(scenario, evidence)?;
-    counts::check_at_rest(evidence)?;
+    counts::check_at_rest(scenario, evidence)?;
     Ok(reasons)
 }
 

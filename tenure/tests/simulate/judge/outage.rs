@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::evidence::{End, Exchange, Span};
+use super::evidence::{Answer, End, Exchange, Span};
 use super::{Case, Reason};
 use crate::scenario::{Fault, Kind};
 use crate::task::{How, TICKS};
 
 /// For so long, a quorum does not ask a node that has failed: its longest rest, and its trial.
 const LONGEST_REST: Duration = Duration::from_millis(2_500);
+/// A client assumes this until its first answer.
+const ASSUMED_ROUND_TRIP: Duration = Duration::from_millis(50);
 /// A busy lock stays busy if the store is silent for less than this.
 const BRIEF_STALL: Duration = Duration::from_secs(1);
 
@@ -70,7 +72,7 @@ fn is_slow(case: &Case<'_>, span: Span) -> bool {
     let options = &case.scenario.locks[case.who.lock];
     let limits = [options.op_timeout, options.ttl / 2, options.keep_for, options.queue_ttl / 2];
     let limit = limits.into_iter().filter(|limit| !limit.is_zero()).min().unwrap_or_default().mul_f64(0.99);
-    let is_late = case.rivals().chain([case.call]).any(|call| matches!(call.how, How::PollLate(_)));
+    let is_late = case.tasks_ahead().chain([case.call]).any(|call| matches!(call.how, How::PollLate(_)));
     is_late || (span.length() + TICKS >= limit && longest_traffic(case, span) + TICKS >= limit)
 }
 
@@ -91,10 +93,23 @@ fn longest_traffic(case: &Case<'_>, span: Span) -> Duration {
     longest
 }
 
-/// Whether the timeout has ended the wait for an answer.
+/// Whether the timeout has ended the wait for an answer that was overdue, or that followed other failures.
 fn is_cut_off(case: &Case<'_>) -> bool {
     let end = Span { from: case.call.span.to, to: case.call.span.to }.and_before(2 * TICKS);
-    matches!(case.call.how, How::Within(_)) && case.exchanges_for_lock(end).next().is_some()
+    if !matches!(case.call.how, How::Within(_)) || case.exchanges_for_lock(end).next().is_none() {
+        return false;
+    }
+
+    let earlier = || case.exchanges(Span::open(Duration::ZERO)).filter(|exchange| exchange.span.to <= end.to);
+    let replies = earlier().filter(|exchange| exchange.end.is_reply()).map(|exchange| exchange.span.length());
+    let fastest = replies.fold(ASSUMED_ROUND_TRIP, Duration::min);
+    let has_failed = earlier().any(|exchange| exchange.span.to < end.to && !exchange.end.is_reply());
+    let mut others =
+        case.evidence.calls.iter().filter(|call| call.process == case.call.process && !std::ptr::eq(*call, case.call));
+    let has_timed_out = others.any(|call| {
+        call.span.to <= end.to && matches!(call.answer, Answer::MayBeFree | Answer::Outage | Answer::Degraded)
+    });
+    has_failed || has_timed_out || longest_traffic(case, case.life_of_queue()) >= 3 * fastest
 }
 
 /// Whether a timeout of the same process has passed while the message was on its way.
@@ -120,6 +135,15 @@ fn may_breaker_be_open(case: &Case<'_>, span: Span) -> bool {
         return may_vote_for_too_long || may_nodes_rest(case, before, Kind::Mutex);
     }
 
+    // A reply closes the breaker, unless a failure overlaps it.
+    let closes = |reply: &&Exchange| {
+        reply.lock.is_some()
+            && reply.span.to < span.from
+            && case.exchanges(reply.span).all(|other| other.end.is_reply())
+    };
+    let closed_at = case.exchanges(before).filter(closes).map(|reply| reply.span.to).max().unwrap_or_default();
+    let before = Span { from: closed_at, ..before };
+
     let mut failures = 0;
     let mut hang_ups = BTreeSet::new();
     for exchange in case.exchanges(before) {
@@ -134,6 +158,7 @@ fn may_breaker_be_open(case: &Case<'_>, span: Span) -> bool {
 }
 
 /// Whether the store has called the lock busy, and has then only been silent for the last moment of the wait.
+/// The messages of a quorum do not show its answers, so `tests/quorum` checks this there.
 pub(super) fn is_brief_stall(case: &Case<'_>) -> bool {
     let How::Within(timeout) = case.call.how else { return false };
     let life = case.life_of_queue();
@@ -163,6 +188,26 @@ pub(super) fn is_brief_stall(case: &Case<'_>) -> bool {
         has_heard_busy |= exchange.span.from >= case.call.span.from && exchange.span.to < end;
     }
     has_heard_busy
+}
+
+/// Whether a single wait has ended while its request was unanswered for over a second, and far longer than any before.
+pub(super) fn is_long_silence(case: &Case<'_>) -> bool {
+    let end = case.call.span.to;
+    let is_alone = case.call.parts.len() == 1 && case.rivals().all(|rival| rival.process != case.call.process);
+    if !is_alone || !matches!(case.call.how, How::Within(_)) || case.scenario.is_quorum() {
+        return false;
+    }
+
+    let replies =
+        case.exchanges(Span::open(Duration::ZERO)).filter(|reply| reply.end.is_reply() && reply.span.to <= end);
+    let slowest = replies.map(|reply| reply.span.length()).max().unwrap_or_default();
+    let mut requests = case.exchanges_for_lock(case.call.span).filter(|exchange| exchange.request.is_some());
+    // The client allows three times its estimate, which is at most five times its slowest attempt of two messages.
+    let is_long = |request: &Exchange| end - request.span.from > BRIEF_STALL.max(30 * slowest) + TICKS;
+    let unanswered = requests.find(|request| request.span.to >= end && request.span.from >= case.call.span.from);
+    unanswered.is_some_and(is_long)
+        && requests.next().is_none()
+        && !case.is_paused(Span { from: Duration::ZERO, to: end })
 }
 
 /// The outage in which a wait lies wholly, if that outage refuses all connections of its process.

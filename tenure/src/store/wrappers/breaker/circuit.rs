@@ -118,12 +118,13 @@ impl Circuit {
             self.kind
         );
 
-        match &status.last_error {
-            // `with_source` copies the `Cause` of the last failure, by which callers decide to reconnect or to wait
-            // longer. Neither helps against an open circuit, so we reset the cause.
-            Some(error) => Error::with_source(ErrorKind::Unavailable, message, error.clone()).with_cause(Cause::Other),
+        let error = match &status.last_error {
+            Some(error) => Error::with_source(ErrorKind::Unavailable, message, error.clone()),
             None => Error::new(ErrorKind::Unavailable, message),
-        }
+        };
+        // `with_source` copies the `Cause` of the last failure, by which callers decide to reconnect or to wait longer.
+        // Neither helps against an open circuit.
+        error.with_cause(if open.has_trial { Cause::AwaitsTrial } else { Cause::Other })
     }
 
     /// Records that the store has answered a request that was sent at `sent`. That closes the circuit, unless the

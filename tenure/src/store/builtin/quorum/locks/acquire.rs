@@ -18,10 +18,10 @@ use super::requests::{State, longest_stay_of};
 use super::round::{Bid, DEFERRAL};
 use super::votes::{Ballot, Decision, is_remembered};
 use crate::base::backoff::Backoff;
-use crate::base::env::Moment;
 use crate::base::error::{Result, invalid};
 use crate::base::join::join_all;
 use crate::base::key::Key;
+use crate::base::time_limit::limit_of_caller;
 use crate::record::{Acquire, Inbox, Micros, Op, Outcome, Refusal, Reply, micros};
 use crate::store::builtin::quorum::node::error_with_reasons;
 use crate::store::builtin::quorum::{Inner, unavailable};
@@ -98,6 +98,9 @@ impl Inner {
     /// Unless the request has to go on waiting, the nodes then vote on it.
     pub(crate) async fn acquire(self: &Arc<Self>, key: &Key, op: &Acquire) -> Result<Reply> {
         self.check_ttl(op.ttl)?;
+        // The caller's limit would turn a busy lock into an error. A round and the release may each take as long again,
+        // and the client may have spent a third of its limit on waiting for its own releases.
+        let last_round_at = self.env.now() + limit_of_caller().map_or(self.node_timeout, |limit| limit / 5);
         // The nodes have to remember the last fence for the quorum's retention, whatever the caller asks for.
         let op = &Acquire { retention: self.retention, ..op.clone() };
 
@@ -114,7 +117,7 @@ impl Inner {
             return Ok(Reply { outcome: Outcome::Refused(Refusal::AlreadyReleased), now: 0 });
         };
 
-        let mut ballot = Ballot { key, op, voters, nodes, home: None };
+        let mut ballot = Ballot { key, op, voters, nodes, home: None, last_round_at };
         // The request may have a fence already, from an earlier grant or from the caller. Zero means that it has none.
         let own_fence = progress.granted_fence.max(op.fence);
         let mut fence = if own_fence > 0 { own_fence } else { self.new_fence(&ballot) };
@@ -261,7 +264,6 @@ impl Inner {
         let max_rounds = if ballot.may_draw() { ROUNDS + ballot.nodes.len() as u32 } else { ROUNDS };
         let mut round = 0;
         let mut times_outbid = 0;
-        let began = self.env.now();
         let mut busy_reply_of_try = None;
         let errors = loop {
             round += 1;
@@ -286,7 +288,7 @@ impl Inner {
             let (decision, mut errors) = self.run_round(ballot, fence, bid).await;
             match decision {
                 Decision::Granted(grant) => return Ok(grant.to_reply()),
-                Decision::Refused(refusal) if self.may_be_split_try(ballot, &refusal, round, began) => {
+                Decision::Refused(refusal) if self.may_be_split_try(ballot, &refusal, round) => {
                     busy_reply_of_try = Some(refusal);
                     self.count_loss_and_release(ballot, HomeEntry::Keep).await;
                     // The rivals release their votes meanwhile. Those nodes remember the rivals' fences.
@@ -318,13 +320,11 @@ impl Inner {
         busy_reply_of_try.ok_or_else(|| error_with_reasons("too few nodes of the quorum could vote", &errors))
     }
 
-    /// Whether a refused try votes again: it has won its home, so its rivals may all have given up.
-    ///
-    /// The lock may as well have a holder whom the home has missed. So the rounds end early if they are slow, because
-    /// the caller's time limit would turn that busy lock into an error.
-    fn may_be_split_try(&self, ballot: &Ballot<'_>, refusal: &Reply, round: u32, began: Moment) -> bool {
+    /// Whether a refused try votes again: it has won its home, so its rivals may all have given up. The lock may as
+    /// well have a holder whom the home has missed, so the rounds are few.
+    fn may_be_split_try(&self, ballot: &Ballot<'_>, refusal: &Reply, round: u32) -> bool {
         let is_busy_try = !ballot.may_wait() && matches!(refusal.outcome, Outcome::Busy { .. });
-        let has_time = round < ROUNDS && self.env.now() - began < self.node_timeout;
+        let has_time = round < ROUNDS && self.env.now() + SHORTEST_PAUSE * round < ballot.last_round_at;
         let has_won = |home: usize| {
             let mut requests = self.requests.lock();
             requests

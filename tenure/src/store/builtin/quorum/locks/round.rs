@@ -78,8 +78,9 @@ impl Inner {
             Decision::Refused(_) if !ballot.may_wait() && round.is_home_pending() => {
                 let until_home_answers =
                     async { while pending.next().await.is_some_and(|(node, _)| Some(node) != ballot.home) {} };
-                let as_long_again = self.env.now() - began;
-                self.env.timeout(as_long_again, until_home_answers).await;
+                let now = self.env.now();
+                let as_long_again = now - began;
+                self.env.timeout(as_long_again.min(ballot.last_round_at - now), until_home_answers).await;
             }
             _ => {}
         }

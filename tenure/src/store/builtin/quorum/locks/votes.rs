@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use crate::base::env::Moment;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::record::{Acquire, Micros, Outcome, Refusal, Reply, Role, micros};
@@ -23,6 +24,8 @@ pub(super) struct Ballot<'a> {
     pub(crate) nodes: Vec<usize>,
     /// The node in whose queue all clients wait.
     pub(super) home: Option<usize>,
+    /// A try that was refused begins no further round after this time.
+    pub(super) last_round_at: Moment,
 }
 
 impl Ballot<'_> {
