@@ -127,8 +127,13 @@ impl Nemesis {
         }
     }
 
-    /// Starts the servers that it needs.
-    pub(crate) fn deploy(self, topology: Topology) -> Deployment {
+    /// Starts the servers that it needs for a run of that length.
+    pub(crate) fn deploy(self, topology: Topology, length: Duration) -> Deployment {
+        // A quorum's fences need clocks within its retention. A jump is a minute, and a rate gains at most its time.
+        let most_skew = match self {
+            ClockJump | ClockRate => Duration::from_secs(90) + length,
+            _ => Duration::ZERO,
+        };
         let setup = Setup {
             kind: topology.kind(),
             count: topology.nodes(),
@@ -144,7 +149,7 @@ impl Nemesis {
             has_network: !topology.is_group() || matches!(self, Slow | Full),
             longest_ttl: 2 * self.ttl(topology),
             members_ttl: self.ttl(topology),
-            retention: self.ttl(topology),
+            retention: self.ttl(topology) + most_skew,
             // Only the operator has this limit.
             node_timeout: Duration::from_secs(60),
         };

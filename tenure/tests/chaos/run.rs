@@ -65,7 +65,7 @@ pub(crate) fn run(plan: Plan) -> Result<Report, Interrupted> {
     let Plan { topology, nemesis, seconds, seed, keep, is_timed } = plan;
     let folder = tempfile::Builder::new().prefix("tenure-chaos-").tempdir().expect("a temporary folder can be made");
     let resource = Resource::start();
-    let (deployment, ttl) = (nemesis.deploy(topology), nemesis.ttl(topology));
+    let (deployment, ttl) = (nemesis.deploy(topology, Duration::from_secs(seconds)), nemesis.ttl(topology));
     let crowd = Crowd::start(&topology.url(&deployment), ttl, folder.path(), resource.port, seed);
     let mut field = Field { topology, crowd, deployment, chance: Chance::new(seed), destructions: Vec::new() };
     let mut everybody = Crowd::everybody();

@@ -5,10 +5,12 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use tenure::Error;
 use tenure::internals::{RedisValue, Session};
+use tenure::store::Store;
+use tenure::{Error, Key};
 
 use super::finding::{Findings, Level};
+use super::server::Role;
 use crate::shared::{clock, duration};
 
 /// How often a server is asked. The fastest answer counts.
@@ -25,33 +27,49 @@ struct Reading {
     uncertainty: i64,
 }
 
-/// Compares the clocks several times, and judges the most exact comparison. It checks nothing if this user may not ask
-/// for the time.
-pub(super) async fn check(session: &Session, findings: &mut Findings) -> Result<(), Error> {
+/// Checks the clock of a Redis server. It checks nothing if this user may not ask for the time.
+pub(super) async fn check(session: &Session, role: Role, findings: &mut Findings) -> Result<(), Error> {
+    let ask_time = || async {
+        let answer = session.ask(&["TIME"]).await?;
+        let [seconds, micros] = answer.items() else { return Ok(None) };
+        let number = |item: &RedisValue| item.text().parse::<i64>().unwrap_or(0);
+        Ok(Some(number(seconds) * 1_000_000 + number(micros)))
+    };
+    compare(ask_time, role, findings).await
+}
+
+/// Checks the clock of any store, by the time of a read.
+pub(super) async fn check_store(store: &dyn Store, role: Role, findings: &mut Findings) -> Result<(), Error> {
+    let key = Key::new("clock")?;
+    compare(|| async { Ok(Some(store.read(&key).await?.now as i64)) }, role, findings).await
+}
+
+/// Compares the clocks several times, and judges the most exact comparison. `ask_time` returns microseconds since 1970.
+async fn compare<F>(ask_time: impl Fn() -> F, role: Role, findings: &mut Findings) -> Result<(), Error>
+where
+    F: Future<Output = Result<Option<i64>, Error>>,
+{
     let mut readings = Vec::new();
     for _ in 0..TRIES {
-        let Some(reading) = read(session).await? else { return Ok(()) };
+        let Some(reading) = read(ask_time()).await? else { return Ok(()) };
         readings.push(reading);
     }
 
     // The offset only decides between readings with the same uncertainty.
     let most_exact = readings.into_iter().min_by_key(|reading| (reading.uncertainty, reading.offset));
     if let Some(reading) = most_exact {
-        judge(reading, findings);
+        judge(reading, role, findings);
     }
     Ok(())
 }
 
 /// Compares the server's clock with ours once. Returns `None` if the server does not tell its time.
-async fn read(session: &Session) -> Result<Option<Reading>, Error> {
+async fn read(time: impl Future<Output = Result<Option<i64>, Error>>) -> Result<Option<Reading>, Error> {
     let wall_time_at_start = clock::wall();
     let start = clock::now();
-    let answer = session.ask(&["TIME"]).await?;
+    let Some(theirs) = time.await? else { return Ok(None) };
     let half_round_trip = ((clock::now() - start) / 2).as_micros() as i64;
-    let [seconds, micros] = answer.items() else { return Ok(None) };
 
-    let number = |item: &RedisValue| item.text().parse::<i64>().unwrap_or(0);
-    let theirs = number(seconds) * 1_000_000 + number(micros);
     let ours_at_start = wall_time_at_start.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as i64;
     let ours = ours_at_start + half_round_trip;
     // The times are rounded down to microseconds, which adds one microsecond to the uncertainty.
@@ -59,7 +77,7 @@ async fn read(session: &Session) -> Result<Option<Reading>, Error> {
 }
 
 /// Adds a finding whose level depends on how far the clocks certainly differ.
-fn judge(Reading { offset, uncertainty }: Reading, findings: &mut Findings) {
+fn judge(Reading { offset, uncertainty }: Reading, role: Role, findings: &mut Findings) {
     let text = |micros: i64| duration::text(Duration::from_micros(micros.unsigned_abs()));
     let side = if offset < 0 { "behind" } else { "ahead of" };
     let found = format!("{} {side} this machine's clock, ± {}", text(offset), text(uncertainty));
@@ -74,8 +92,13 @@ fn judge(Reading { offset, uncertainty }: Reading, findings: &mut Findings) {
         return;
     };
 
-    let why = "Locks expire correctly anyway. But after a failover or a loss of data, fences only keep rising if the clocks \
-               of the servers differ by less than the failover took.";
+    let why = if matches!(role, Role::QuorumNode(_)) {
+        "Locks expire correctly anyway. But the fences of a quorum only keep rising if the clocks of all its nodes and \
+         clients differ by less than its retention, which is 60s by default."
+    } else {
+        "Locks expire correctly anyway. But after a failover or a loss of data, fences only keep rising if the clocks of \
+         the servers differ by less than the failover took."
+    };
     let fix = ["run NTP on all machines: `chronyc tracking` or `timedatectl timesync-status` shows its state"];
     findings.add(level, "clock", found, why, &fix);
 }
@@ -96,7 +119,7 @@ mod tests {
             (-502_000, 1_000, Level::Warning),
         ] {
             let mut findings = Findings::default();
-            judge(Reading { offset, uncertainty }, &mut findings);
+            judge(Reading { offset, uncertainty }, Role::Single, &mut findings);
             assert_eq!(findings.worst(), expected, "{offset} ± {uncertainty}");
         }
     }

@@ -174,7 +174,7 @@ impl<'a> Doctor<'a> {
             Layout::Cluster(seeds) => self.check_cluster(seeds).await,
             Layout::Postgres(location) => {
                 self.findings.set_heading(location);
-                let has_answered = postgres::check(url, &mut self.findings).await;
+                let has_answered = postgres::check(url, role, &mut self.findings).await;
                 self.has_reached_store |= has_answered;
             }
             #[cfg(feature = "etcd")]
@@ -278,7 +278,7 @@ impl<'a> Doctor<'a> {
         server::check(server, &facts, role, findings);
         let replicas_in_url = server.replicas();
         durability::check(&facts, role, replicas_in_url, findings);
-        clocks::check(&session, findings).await?;
+        clocks::check(&session, role, findings).await?;
         server::check_connection(server, &session, findings);
 
         let max_keys = self.options.keys;

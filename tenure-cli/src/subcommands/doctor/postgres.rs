@@ -6,8 +6,9 @@ use tenure::internals::{Cause, LockTables, PostgresServer, cause};
 use tenure::store::PostgresClient;
 
 use super::finding::{CANNOT_OPEN, Findings, Level, NO_FIX, with_remark};
-use super::grants;
 use super::rows::rows_or_warning;
+use super::server::Role;
+use super::{clocks, grants};
 use crate::shared::schema;
 use crate::shared::store::op_timeout;
 
@@ -15,7 +16,7 @@ use crate::shared::store::op_timeout;
 const OLDEST: u32 = 120_000;
 
 /// Runs all checks of the database, and returns whether the server answers.
-pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
+pub(super) async fn check(url: &str, role: Role, findings: &mut Findings) -> bool {
     let client = match op_timeout::retry_if_slow(|| tenure::open(url)).await {
         Ok(client) => client,
         Err(error) => {
@@ -40,6 +41,11 @@ pub(super) async fn check(url: &str, findings: &mut Findings) -> bool {
     check_standbys(&mut server, findings).await;
     grants::check_exposure(&mut server, findings).await;
     check_notifications(&client, findings);
+    if matches!(role, Role::QuorumNode(_))
+        && let Err(error) = clocks::check_store(&**client.store(), role, findings).await
+    {
+        findings.warning("skipped", error.to_string(), "So the clock was not checked.", NO_FIX);
+    }
     check_settings(&mut server, findings).await;
     true
 }

@@ -169,3 +169,20 @@ fn a_node_that_is_a_cluster_is_named_as_the_cause() {
         doctor(&url).has("warning", "cluster-node", "is a Redis Cluster");
     }
 }
+
+#[test]
+fn each_node_with_a_wrong_clock_is_reported() {
+    let mut clock = testkit::Clock::new();
+    let right = Redis::start();
+    let redis = Redis::start_by_clock(&clock);
+    let postgres = testkit::Postgres::start_by_clock(&[], &clock);
+    assert!(tenure(&postgres.url(), &["migrate"]).status().unwrap().success());
+    let encode = |url: String| url.bytes().map(|byte| format!("%{byte:02X}")).collect::<String>();
+    let url = format!("redlock:?node={}", [right.url(), redis.url(), postgres.url()].map(encode).join("&node="));
+    init(&url);
+
+    clock.set(90_000_000, 1.0);
+    let said = doctor(&url);
+    let warnings = said.findings.iter().filter(|one| one["check"] == "clock" && one["level"] == "warning");
+    assert_eq!(warnings.filter(|one| one["why"].as_str().unwrap().contains("retention")).count(), 2, "{said:#?}");
+}

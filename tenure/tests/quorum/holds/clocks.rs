@@ -82,3 +82,77 @@ async fn in_a_ring_a_wrong_clock_makes_no_job_of_another_node_overdue() {
         assert_eq!(job.overdue, ring.nodes_of(&key(&job.name)) == wrong, "{}", job.name);
     }
 }
+
+/// A waiter gets its fence from the clock of its home, and a try from that of its client.
+#[tokio::test(start_paused = true)]
+async fn fences_rise_while_no_node_is_ahead_of_the_clients_by_the_retention() {
+    let retention = LONGEST.as_micros() as i64;
+    for (lead, rises) in [(retention * 9 / 10, true), (-2 * retention, true), (2 * retention, false)] {
+        let nodes = nodes(3);
+        let (holder, waiter) = (Peer::of(&nodes, 1), Peer::of(&nodes, 2));
+        for node in &nodes {
+            node.skew(lead);
+        }
+        let fence = fence_after_a_wait(&holder, &waiter).await;
+        sleep(LONGEST + ms(10)).await;
+        assert_eq!(try_lock(&holder, "a").await.fence() > fence, rises, "the nodes are {lead} µs ahead");
+    }
+}
+
+/// Clients avoid a home whose clock is far ahead, but only once they have read its time again.
+#[tokio::test(start_paused = true)]
+async fn one_clock_lowers_a_fence_only_just_after_a_jump_beyond_the_retention() {
+    let within = LONGEST.as_micros() as i64 * 9 / 10;
+    for (jump, is_seen, can_fall) in
+        [(within, false, false), (-DAY, false, false), (DAY, true, false), (DAY, false, true)]
+    {
+        let mut has_fallen = false;
+        for wrong in 0..3 {
+            let nodes = nodes(3);
+            let (holder, waiter) = (Peer::of(&nodes, 1), Peer::of(&nodes, 2));
+            warm_up(&holder).await;
+            warm_up(&waiter).await;
+            nodes[wrong].skew(jump);
+            if is_seen {
+                sleep(2 * MEMBERS_TTL).await;
+            }
+            let fence = fence_after_a_wait(&holder, &waiter).await;
+            sleep(LONGEST + ms(10)).await;
+            has_fallen |= try_lock(&holder, "a").await.fence() <= fence;
+        }
+        assert_eq!(has_fallen, can_fall, "a jump of {jump} µs, seen: {is_seen}");
+    }
+}
+
+/// A fence from a clock that is ahead looks younger than it is, so the nodes may have forgotten its successors.
+#[tokio::test(start_paused = true)]
+async fn a_paused_waiter_does_not_get_its_old_fence_after_a_later_one() {
+    for pause in 1..=20 {
+        let nodes = nodes(3);
+        let (paused, other) = (Peer::of(&nodes, 1), Peer::of(&nodes, 2));
+        for node in &nodes {
+            node.skew(LONGEST.as_micros() as i64 / 2);
+        }
+        let guard = try_lock(&other, "a").await;
+        let mut waiting = paused.lock("a").lock().into_future();
+        tokio::time::timeout(ms(100), &mut waiting).await.unwrap_err();
+        guard.release().await.unwrap();
+
+        // The grant at the home expires unused.
+        sleep(ms(1_100)).await;
+        let fence = fence_after_a_wait(&other, &other).await;
+        sleep(secs(pause)).await;
+        assert!(waiting.await.unwrap().fence() > fence, "after {pause} s");
+    }
+}
+
+async fn fence_after_a_wait(holder: &Peer, waiter: &Peer) -> tenure::Fence {
+    let guard = try_lock(holder, "a").await;
+    let waiting = tokio::spawn(waiter.lock("a").lock().into_future());
+    sleep(ms(200)).await;
+    guard.release().await.unwrap();
+    let guard = waiting.await.unwrap().unwrap();
+    let fence = guard.fence();
+    guard.release().await.unwrap();
+    fence
+}

@@ -51,6 +51,8 @@ pub(super) struct Node {
     /// The [`Moment`] at which its rest or its trial ends, or [`NO_REST`].
     rests_until: AtomicU64,
     last_failure: Mutex<Option<Failure>>,
+    /// By how many microseconds its clock was ahead of ours when it last named the members.
+    clock_lead: AtomicU64,
     pub(super) health: Arc<Health>,
     /// Goes on waiting for an answer that is overdue.
     pub(super) late_answer_waiter: LateAnswerWaiter,
@@ -98,6 +100,7 @@ impl Node {
             failures: AtomicU32::new(0),
             rests_until: AtomicU64::new(NO_REST),
             last_failure: Mutex::default(),
+            clock_lead: AtomicU64::new(0),
             health: Arc::new(Health::for_quorum_member()),
             late_answer_waiter: LateAnswerWaiter::default(),
         }
@@ -316,6 +319,14 @@ impl Node {
             self.rests_until.store(rest_ends, Relaxed);
         }
         *last_failure = Some(Failure { at: now, error: error.clone() });
+    }
+
+    pub(super) fn record_clock(&self, theirs: Micros, ours: Micros) {
+        self.clock_lead.store(theirs.saturating_sub(ours), Relaxed);
+    }
+
+    pub(super) fn clock_lead(&self) -> Duration {
+        Duration::from_micros(self.clock_lead.load(Relaxed))
     }
 
     pub(super) fn end_rest(&self) {

@@ -117,7 +117,8 @@ impl Inner {
             return Ok(Reply { outcome: Outcome::Refused(Refusal::AlreadyReleased), now: 0 });
         };
 
-        let mut ballot = Ballot { key, op, voters, nodes, home: None, last_round_at };
+        let remembered_for = self.retention - self.lead_of_clocks(&nodes);
+        let mut ballot = Ballot { key, op, voters, nodes, home: None, remembered_for, last_round_at };
         // The request may have a fence already, from an earlier grant or from the caller. Zero means that it has none.
         let own_fence = progress.granted_fence.max(op.fence);
         let mut fence = if own_fence > 0 { own_fence } else { self.new_fence(&ballot) };
@@ -334,10 +335,17 @@ impl Inner {
         is_busy_try && has_time && ballot.home.is_some_and(has_won)
     }
 
+    /// How far the clocks of those nodes are ahead of ours. A fence from such a clock looks younger than it is. A clock
+    /// that is ahead by the whole retention does not count, because no request could keep its fence then.
+    fn lead_of_clocks(&self, nodes: &[usize]) -> Duration {
+        let leads = nodes.iter().map(|node| self.node(*node).clock_lead());
+        leads.filter(|lead| *lead < self.retention).max().unwrap_or_default()
+    }
+
     /// Whether the nodes may have forgotten later fences by the time that a proposal of this fence reaches them.
     fn is_too_old(&self, ballot: &Ballot<'_>, fence: u64, now: Micros) -> bool {
         let arrives_by = now + micros(self.node_timeout);
-        fence != ANY_FENCE && !is_remembered(fence, ballot.op.retention, arrives_by)
+        fence != ANY_FENCE && !is_remembered(fence, ballot.remembered_for, arrives_by)
     }
 
     /// Releases what a refused request has got, and decides whether it votes again. `round` counts the rounds of this

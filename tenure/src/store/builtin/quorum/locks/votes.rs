@@ -24,6 +24,8 @@ pub(super) struct Ballot<'a> {
     pub(crate) nodes: Vec<usize>,
     /// The node in whose queue all clients wait.
     pub(super) home: Option<usize>,
+    /// Until a fence is so old by our clock, the nodes remember all later ones.
+    pub(super) remembered_for: Duration,
     /// A try that was refused begins no further round after this time.
     pub(super) last_round_at: Moment,
 }
@@ -356,7 +358,7 @@ impl Round<'_> {
         let now = self.fence;
         let is_candidate = |fence: &u64| {
             let is_earlier_than_proposed = *fence < self.fence;
-            is_earlier_than_proposed && is_remembered(*fence, self.ballot.op.retention, now)
+            is_earlier_than_proposed && is_remembered(*fence, self.ballot.remembered_for, now)
         };
         let candidates = || self.votes.iter().filter_map(Vote::fence).filter(is_candidate);
         let frequency = |fence: u64| candidates().filter(|other| *other == fence).count();
@@ -418,8 +420,8 @@ pub(super) fn is_at_owner_limit(reply: &Reply) -> bool {
 
 /// Whether the nodes still remember at `now` the fences that were granted after this one. Only then would they refuse
 /// this one if it is outdated. A fence is about the time of its grant.
-pub(super) fn is_remembered(fence: u64, retention: Duration, now: Micros) -> bool {
-    fence.saturating_add(micros(retention)) >= now
+pub(super) fn is_remembered(fence: u64, remembered_for: Duration, now: Micros) -> bool {
+    fence.saturating_add(micros(remembered_for)) >= now
 }
 
 /// For how long enough nodes hold the lock; `None` if too few hold it. `is_counted` gets the fence of a node's grant

@@ -523,6 +523,9 @@ impl Inner {
         let without_vote = snapshots.iter().filter(|(node, snapshot)| !self.has_vote_at(*node, snapshot.now));
         view.without_vote = without_vote.map(|(node, _)| *node).collect();
 
+        for (node, snapshot) in snapshots {
+            self.node(*node).record_clock(snapshot.now, self.env.wall());
+        }
         let agreed_time = self.agreed_clock(snapshots.iter().map(|(_, snapshot)| snapshot.now));
         // A node makes fences from its clock, and the nodes remember the last fence of a free lock for the time
         // `retention`. If a clock is ahead by more than that, later fences could be lower than a forgotten one. We also
