@@ -175,3 +175,12 @@ async fn tenure_and_redis_py_never_hold_the_lock_at_the_same_time() {
     assert_eq!(answers, ["None"; 3]);
     assert_eq!(server.command(&["GET", "counter"]).lines().last(), Some(&*(6 * ROUNDS).to_string()));
 }
+
+#[tokio::test]
+async fn only_plain_names_leave_gaps_for_other_libraries() {
+    let server = testkit::Redis::start();
+    for (options, is_polled) in [("", false), ("?names=plain", true)] {
+        let store = tenure::store::open(&(server.url() + options)).await.unwrap();
+        assert_eq!(store.capabilities().polled, is_polled);
+    }
+}

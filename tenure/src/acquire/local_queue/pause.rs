@@ -1,7 +1,8 @@
 //! A special case: the pause for other libraries.
 //!
-//! On Redis, programs without tenure can take the same locks. They are in no queue, and only ask from time to time. So
-//! when the tasks of this process have had a mutex for long, the next one waits a moment before it asks the store.
+//! On Redis with `names=plain`, programs without tenure can take the same locks. They are in no queue, and only ask from
+//! time to time. So when the tasks of this process have had a mutex for long, the next one waits a moment before it asks
+//! the store.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -36,7 +36,7 @@ pub(crate) struct Keys {
     /// The key of the clock without shards.
     clock: Arc<str>,
     /// The key of a lock is its name, as in other libraries.
-    is_plain: bool,
+    pub(super) is_plain: bool,
     /// A script may only use the keys of one slot.
     pub(super) is_sharded: bool,
 }

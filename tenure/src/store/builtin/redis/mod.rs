@@ -397,7 +397,7 @@ impl Store for Redis {
 
     fn capabilities(&self) -> Capabilities {
         Capabilities {
-            polled: true,
+            polled: self.0.keys.is_plain,
             notifications: self.has_notifications(),
             stale_reads: self.0.stale_reads,
             kept_since: self.0.servers.kept_since(),
