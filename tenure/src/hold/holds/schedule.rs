@@ -40,6 +40,7 @@ pub(crate) struct Schedule {
     pub(crate) wakes_at: Moment,
     pub(super) task: Option<Running>,
     pub(super) client_is_gone: bool,
+    was_overloaded: bool,
 }
 
 /// The key of a map that is sorted by time. The serial number keeps entries with the same time apart.
@@ -68,6 +69,8 @@ struct Node {
     under_way: UnderWay,
     /// When an operation ended last.
     last_ended_at: Moment,
+    /// Since when it has been [behind](Self::is_behind) without a break and without failures.
+    behind_since: Option<Moment>,
 }
 
 /// How many operations of each [`Kind`] are under way at a node, except those that take too long.
@@ -241,6 +244,23 @@ impl Schedule {
     /// The nodes at which a renewal still waits for room, although two fifths of its ttl have passed.
     pub(super) fn nodes_behind(&self, now: Moment) -> Vec<usize> {
         self.nodes.iter().filter(|(_, node)| node.is_behind(now)).map(|(number, _)| *number).collect()
+    }
+
+    /// Returns true the first time that a node has gone on answering, and yet has stayed behind for a fifth of a ttl.
+    pub(super) fn note_first_overload(&mut self, has_store_failed: bool, now: Moment) -> bool {
+        if self.was_overloaded {
+            return false;
+        }
+        for node in self.nodes.values_mut() {
+            match node.renewals.first_key_value() {
+                Some((_, hold)) if node.is_behind(now) && !has_store_failed => {
+                    let behind_since = *node.behind_since.get_or_insert(now);
+                    self.was_overloaded |= node.last_ended_at >= behind_since + hold.terms.ttl / 5;
+                }
+                _ => node.behind_since = None,
+            }
+        }
+        self.was_overloaded
     }
 
     /// When an operation at that node ended last.

@@ -70,6 +70,7 @@ async fn send_what_is_due(holds: &Arc<Holds>) {
         for node in nodes_behind {
             store.pause_requests(node, 2 * estimate.allowed_silence);
         }
+        warn_of_first_overload(holds, estimate);
 
         for work in work_to_send {
             add_batches(holds, work, estimate, &mut under_way);
@@ -86,6 +87,22 @@ async fn send_what_is_due(holds: &Arc<Holds>) {
             () = store.env.sleep_until(wakes_at), if wakes_at < NEVER => {}
         }
     }
+}
+
+fn warn_of_first_overload(holds: &Holds, estimate: Estimate) {
+    /// One failure raises the rate above this. After an outage, renewals are behind for another reason.
+    const RECENT_FAILURE: f64 = 0.05;
+    let mut schedule = holds.schedule();
+    if !schedule.note_first_overload(estimate.failure_rate > RECENT_FAILURE, holds.store.env.now()) {
+        return;
+    }
+
+    let count = schedule.holds().len();
+    drop(schedule);
+    holds.store.warn(format!(
+        "the store answers, but the renewals of this client's {count} locks are falling behind, so it may lose all of \
+         them. Raise their ttl, or hold fewer locks at once"
+    ));
 }
 
 /// Splits the work of one node into batches. Each batch is sent as soon as `under_way` is polled.

@@ -328,3 +328,21 @@ async fn health_and_events_show_a_node_that_fails() {
     let renewed = store.take_ops().into_iter().filter(|op| matches!(op, Op::Renew(_))).count();
     assert!(renewed > 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_store_that_answers_too_slowly_is_called_overloaded_and_only_once() {
+    for (micros_each, fault, expected) in
+        [(800, Fault::None, 1), (100, Fault::None, 0), (0, Fault::Hang, 0), (0, Fault::Refuse, 0)]
+    {
+        let (warnings, _subscriber) = crate::log::Warnings::collect();
+        let (client, store) = client();
+        let mut guards = Vec::new();
+        for number in 0..4_000 {
+            guards.push(hold(&client, &number.to_string(), ms(6_000)).await);
+        }
+        store.cost(Duration::from_micros(micros_each));
+        store.fault(fault);
+        sleep(ms(7_000)).await;
+        assert_eq!(warnings.with("Raise their ttl").len(), expected, "{micros_each} µs, {fault:?}");
+    }
+}
