@@ -1,7 +1,7 @@
 -- The clocks for fences, which are all KEYS after the lock. A clock is a stream with the latest grants. Its ids follow
 -- the time, and also rise after the time was set back. So a free lock needs no key to remember its last fence.
 --
--- Takes   nothing
+-- Takes   clocks_reached, a fence that all clocks have reached. The operations of a batch share it
 -- Gives   parse_fence, advance_clocks, fence_from_clocks
 
 local function parse_fence(text)
@@ -42,6 +42,7 @@ local function fence_from_clocks()
       latest = fence
     end
   end
+  clocks_reached = latest
   return latest
 end
 

@@ -78,9 +78,12 @@ local function adopt_fence(record, holder, fence, now, fence_limit)
   local MAX_LOCAL_FENCES = 1000000
   if fence <= holder.fence then return end
 
+  local is_behind_clocks = false
   if holder.fence == 0 and has_clock then
     -- Redis only: the client took the free lock without this script, so only the clocks know the last fence.
-    fence_limit = math.max(now, fence_from_clocks() + MAX_LOCAL_FENCES)
+    local latest = fence_from_clocks()
+    is_behind_clocks = fence <= latest
+    fence_limit = math.max(now, latest + MAX_LOCAL_FENCES)
   elseif not fence_limit then
     fence_limit = math.max(now, record.fence + MAX_LOCAL_FENCES)
   end
@@ -89,8 +92,8 @@ local function adopt_fence(record, holder, fence, now, fence_limit)
   holder.fence = fence
   record.fence = math.max(record.fence, fence)
   record.is_changed = true
-  -- Redis only, as in `add_holder`.
-  if record.retention == 0 then advance_clocks(fence) end
+  -- Redis only, as in `add_holder`. Clocks that are further would refuse it, which the server counts as an error.
+  if record.retention == 0 and not is_behind_clocks then advance_clocks(fence) end
 end
 
 -- Redis only: the old and the new expiry of a holder, if nothing else has changed. `write.lua` then stores just that.

@@ -7,8 +7,9 @@
 //! | --- | --- |
 //! | `arguments.lua` | names the arguments |
 //! | `alone.lua` | answers an exclusive holder without waiters |
-//! | `record.lua`, `crowd.lua`, `legacy.lua` | the record in memory, and its stored forms |
 //! | `clock.lua` | the clocks for fences |
+//! | `single.lua` | answers further operations on a lock with at most one holder |
+//! | `record.lua`, `crowd.lua`, `legacy.lua` | the record in memory, and its stored forms |
 //! | `read.lua` | reads the operation and the record |
 //! | `lock.lua` | **the rule**, to be read beside `record/rule.rs` |
 //! | `write.lua` | stores the record, and notifies |
@@ -72,11 +73,13 @@ macro_rules! records {
 /// Carries out an operation on a lock, or several renewals and releases.
 pub static LOCK: LazyLock<Script> = LazyLock::new(|| {
     Script::new(concat!(
+        "local clocks_reached = 0 ",
         "local function apply(KEYS, ARGV) ",
         include_str!("arguments.lua"),
         include_str!("alone.lua"),
-        records!(),
         include_str!("clock.lua"),
+        include_str!("single.lua"),
+        records!(),
         include_str!("read.lua"),
         include_str!("lock.lua"),
         include_str!("write.lua"),
