@@ -1,5 +1,5 @@
-//! Holds 100,000 locks in one process: is any lost, and how much CPU time and memory does it take? Then measures what 1,000,000
-//! released locks leave behind in the server.
+//! Holds 100,000 locks with a ttl of 6 s in one process: is any lost, and how much CPU time and memory does it take? Then
+//! measures what 1,000,000 released locks leave behind in the server.
 //!
 //! It measures the renewals for 30 s, or for five minutes with `FULL=1 cargo bench --bench holds`.
 
@@ -17,8 +17,10 @@ const HOLDS: usize = 100_000;
 const NAMES: usize = 1_000_000;
 /// How many are acquired at the same time.
 const TASKS: usize = 64;
-/// The default ttl.
-const TTL: Duration = Duration::from_secs(30);
+/// So short that the first renewals are due while locks are still being taken.
+const TTL: Duration = Duration::from_secs(6);
+/// The default ttl, which the limit on this process's CPU is for.
+const USUAL_TTL: Duration = Duration::from_secs(30);
 
 fn main() {
     let full = std::env::var_os("FULL").is_some();
@@ -28,6 +30,7 @@ fn main() {
     runtime.block_on(async {
         hold(time).await;
         leave().await;
+        leave_in_quorum().await;
     });
 }
 
@@ -39,14 +42,9 @@ async fn hold(time: Duration) {
     let each = (resident_bytes() - before) as f64 / HOLDS as f64;
     figure("memory of a held lock in its process, KiB", each / 1024.0, Limit::AtMost(1.0), &format!("{each:.0} bytes"));
 
-    // The first renewal of a lock runs the whole rule, so it costs the server more than the later ones.
-    let server_before = server.cpu_micros();
-    let renewed_early = client.metrics().renewals;
-    while client.metrics().renewals < HOLDS as u64 && client.metrics().lost == 0 {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    // The first renewal of a lock costs the server more than the later ones. `instructions` counts it.
+    tokio::time::sleep(TTL).await;
     let renewed_before = client.metrics().renewals;
-    let first = (server.cpu_micros() - server_before) as f64 / (renewed_before - renewed_early) as f64;
 
     let stopwatch = Stopwatch::start();
     let server_before = server.cpu_micros();
@@ -58,10 +56,8 @@ async fn hold(time: Duration) {
     let lost = guards.iter().filter(|guard| !guard.is_held()).count();
     assert_eq!((lost, client.metrics().lost), (0, 0), "none is lost in {renewed} renewals");
     let ours = cost.cpu / renewed;
-    let absolutes = format!(
-        "{ours:.1} µs for each of {renewed} renewals; the server takes {first:.0} µs for a first one, then {later:.1} µs"
-    );
-    let share = cost.cpu / cost.time;
+    let absolutes = format!("{ours:.1} µs for each of {renewed} renewals, and {later:.1} µs of the server's");
+    let share = cost.cpu / cost.time * TTL.div_duration_f64(USUAL_TTL);
     figure("CPU of 100,000 held locks at a ttl of 30 s, share of a core", share, Limit::AtMost(0.1), &absolutes);
 }
 
@@ -82,6 +78,29 @@ async fn leave() {
         left,
         Limit::AtMost(10.0),
         "each locked and released once",
+    );
+}
+
+/// A node remembers the last fence of each name for the `retention`.
+async fn leave_in_quorum() {
+    const NAMES: usize = 20_000;
+    let nodes = [(); 3].map(|()| Redis::start());
+    let hosts = nodes.each_ref().map(|node| format!("127.0.0.1:{}", node.port())).join(",");
+    let quorum = tenure::store::Quorum::connect(&format!("redlock://{hosts}")).await.expect("the nodes answer");
+    quorum.init().await.expect("the quorum is new");
+    let client = Client::new(quorum);
+
+    let before = memory(&nodes[0]);
+    for n in 0..NAMES {
+        client.lock(format!("lock {n}")).await.expect("it is free").release().await.expect("it is held");
+    }
+    let keys: f64 = nodes[0].command(&["DBSIZE"]).parse().expect("a number");
+    let each = (memory(&nodes[0]) - before) as f64 / keys;
+    figure(
+        "memory of a released name at a node of a quorum, KiB",
+        each / 1024.0,
+        Limit::AtMost(0.3),
+        &format!("{each:.0} bytes"),
     );
 }
 

@@ -7,11 +7,11 @@
 
 use std::collections::VecDeque;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use redis::aio::MultiplexedConnection;
-use tenure::record::{Acquire, Op, Outcome, Permits, Renew, RequestId};
+use tenure::record::{Acquire, Op, Outcome, Owner, Permits, Release, Renew, RequestId, Role};
 use tenure::{Client, Guard, Key};
 use testkit::bench::{Limit, figure};
 use tokio::task::JoinHandle;
@@ -45,6 +45,7 @@ async fn main() {
         report(&format!("a lock and its release, {tasks} at once"), ours, pair, limit);
     }
     renew(&mut server, &client, &bare).await;
+    single_holder(&mut server, &client, pair).await;
     for (waiters, limit) in [(1, 14.0), (8, 27.0), (100, 35.0)] {
         let ours = hand_over(&mut server, waiters).await;
         report(&format!("a hand-over with {waiters} waiting"), ours, pair, limit);
@@ -56,32 +57,73 @@ fn report(what: &str, ours: f64, bare: f64, limit: f64) {
     figure(&format!("instructions of Redis, {what}"), ours / bare, Limit::AtMost(limit), &absolutes);
 }
 
-/// Renews holds in batches, as the renewal task does. Their first renewal is not counted: it also stores the fence, and costs more.
+/// Renews holds in batches, as the renewal task does. The first renewal also stores the fence, and costs more.
 async fn renew(server: &mut Server, client: &Client, bare: &Bare) {
     let (store, mut renewals) = (client.store(), Vec::new());
-    for n in 0..HOLDS {
+    // A count does its work twice, and each time needs new holds.
+    for n in 0..2 * HOLDS {
         let (key, id) = (Key::new(format!("held{n}")).expect("it is a name"), RequestId::new(n as u128));
-        let mut acquire = Acquire::new(id, Permits::EXCLUSIVE, LONG);
-        acquire.meta = r#"{"host":"web1","pid":4711}"#.into();
-        let outcome = store.apply(&key, &Op::Acquire(acquire)).await.expect("the server answers").outcome;
+        let outcome = store.apply(&key, &Op::Acquire(request(id))).await.expect("the server answers").outcome;
         let Outcome::Held { fence, .. } = outcome else { panic!("it is not free: {outcome:?}") };
         renewals.push((key, Op::Renew(Renew { id, ttl: LONG, fence })));
     }
-    let ours = server.count(HOLDS, async || {
-        for batch in renewals.chunks(100) {
+    let mut halves = renewals.chunks(HOLDS).cycle();
+    let mut renew_half = async || {
+        for batch in halves.next().expect("it never ends").chunks(100) {
             for reply in store.apply_many(batch).await {
                 assert!(matches!(reply.expect("the server answers").outcome, Outcome::Held { .. }));
             }
         }
-    });
-    let ours = ours.await;
+    };
+    let first = server.count(HOLDS, &mut renew_half).await;
+    let later = server.count(HOLDS, &mut renew_half).await;
     join_all((0..HOLDS).map(|n| bare.lock(n))).await;
     let theirs = server.count(HOLDS, async || {
         for first in (0..HOLDS).step_by(100) {
             join_all((first..first + 100).map(|n| bare.call(&bare.renew, n, Some(LONG)))).await;
         }
     });
-    report("a renewal, 100 at once", ours, theirs.await, 0.8);
+    let theirs = theirs.await;
+    report("a first renewal, 100 at once", first, theirs, 90_000.0 / theirs);
+    report("a later renewal, 100 at once", later, theirs, 0.8);
+}
+
+fn request(id: RequestId) -> Acquire {
+    Acquire { meta: r#"{"host":"web1","pid":4711}"#.into(), ..Acquire::new(id, Permits::EXCLUSIVE, LONG) }
+}
+
+/// The other shortcuts of `single.lua`, one operation at a time. `pair` is the count of a bare lock and its release.
+async fn single_holder(server: &mut Server, client: &Client, pair: f64) {
+    const ROUNDS: usize = 200;
+    let _guard = server.client().await.lock("busy").ttl(LONG).await.expect("it is free");
+    let refused = server.count(ROUNDS, async || {
+        for _ in 0..ROUNDS {
+            assert!(client.try_lock("busy").await.expect("the server answers").is_none());
+        }
+    });
+    report("a refused try", refused.await, pair, 100_000.0 / pair);
+
+    let plain = request(RequestId::new(0));
+    let now = SystemTime::UNIX_EPOCH.elapsed().expect("it is after 1970").as_micros() as u64;
+    let forms = [
+        ("at a node of a quorum", Acquire { retention: Duration::from_secs(60), fence: now, ..plain.clone() }),
+        ("with an owner", Acquire { owner: Some(Owner::new("order-7")), owner_limit: 16, ..plain.clone() }),
+        ("as the only reader", Acquire { permits: Permits::SHARED, ..plain }),
+    ];
+    let mut numbers = 0..;
+    for (form, acquire) in forms {
+        let ours = server.count(ROUNDS, async || {
+            for number in numbers.by_ref().take(ROUNDS) {
+                let key = Key::new(format!("new{number}")).expect("it is a name");
+                let id = RequestId::new(number);
+                let apply = async |op| client.store().apply(&key, &op).await.expect("the server answers").outcome;
+                apply(Op::Acquire(Acquire { id, ..acquire.clone() })).await;
+                let released = apply(Op::Release(Release { fence: acquire.fence, ..Release::new(id) })).await;
+                assert_eq!(released, Outcome::NotHeld { was: Role::Holder });
+            }
+        });
+        report(&format!("a new lock and its release, {form}"), ours.await, pair, 265_000.0 / pair);
+    }
 }
 
 /// The holder releases, the first waiter confirms its grant, and a new waiter queues.

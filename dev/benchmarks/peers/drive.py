@@ -1,8 +1,8 @@
-"""Measures the lock libraries in turn on one Redis server, and writes the results. See docs/benchmarks.md."""
+"""Measures the lock libraries in turn on Redis, and writes the results. See docs/benchmarks.md."""
 
 import argparse
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import machine
 import page
@@ -44,7 +44,9 @@ def parse_options() -> argparse.Namespace:
 
 def measure(options: argparse.Namespace) -> None:
     start = time.monotonic()
-    with servers.redis() as redis, servers.relay(redis) as relay, closing(Pool()) as pool:
+    with ExitStack() as running, closing(Pool()) as pool:
+        redis = running.enter_context(servers.redis())
+        relay = running.enter_context(servers.relay(redis))
         for number, name in enumerate(options.scenarios, 1):
             minutes = (time.monotonic() - start) / 60
             print(f"{name}: scenario {number} of {len(options.scenarios)}, after {minutes:.1f} min", flush=True)
@@ -52,8 +54,14 @@ def measure(options: argparse.Namespace) -> None:
             scenario = SCENARIOS[name]
             if options.seconds:
                 scenario = scenario._replace(seconds=options.seconds)
+            nodes = [redis]
+            relays = [relay]
+            if scenario.nodes > 1:
+                # A quorum stores the addresses of its members, so it cannot use the same servers through relays.
+                nodes = [running.enter_context(servers.redis()) for _ in range(scenario.nodes)]
+                relays = [running.enter_context(servers.relay(node)) for node in nodes]
             peers = [peer for peer in scenario.peers if peer.library in options.peers]
-            runners = [Runner(peer, pool.get(peer.library, scenario.processes), redis, relay) for peer in peers]
+            runners = [Runner(peer, pool.get(peer.library, scenario.processes), nodes, relays) for peer in peers]
             series = rounds.measure(scenario, runners, options.rounds)
 
             measurement = results.Measurement(

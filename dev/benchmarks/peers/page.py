@@ -57,6 +57,7 @@ def write(results: Results) -> None:
         "favourable": favourable(results),
         "uncontended": table(results, UNCONTENDED),
         "waiting": table(results, WAITING),
+        "quorum": quorum(results),
         "libraries": libraries(results),
         "conditions": conditions(results),
     }
@@ -74,7 +75,7 @@ def ratios(results: Results) -> Iterator[str]:
     yield line("---", *("---" for _ in titles))
     for name, scenario in SCENARIOS.items():
         rows = ranked(results, name)
-        if "tenure" not in rows:
+        if "tenure" not in rows or scenario.nodes > 1:
             continue
         rest = (row for row in rows if row not in ("tenure", *FORMS.values(), "rslock", "bare"))
         fastest = next(rest, MISSING)
@@ -82,6 +83,17 @@ def ratios(results: Results) -> Iterator[str]:
         with_run = ratio(rows.get(FORMS["run"]), rows.get("rslock"), scenario.figure)
         against_fastest = ratio(rows["tenure"], rows.get(fastest), scenario.figure)
         yield line(scenario.title, against_rslock, with_run, fastest, against_fastest)
+
+
+def quorum(results: Results) -> Iterator[str]:
+    yield line("locks per second", "tenure", "rslock", "ratio")
+    yield line("---", "---:", "---:", "---")
+    for name, scenario in SCENARIOS.items():
+        if scenario.nodes > 1:
+            rows = ranked(results, name)
+            ours = rows.get("tenure")
+            theirs = rows.get("rslock")
+            yield line(scenario.title, cell(ours, "rate"), cell(theirs, "rate"), ratio(ours, theirs, "rate"))
 
 
 def favourable(results: Results) -> Iterator[str]:

@@ -26,19 +26,19 @@ class Hold(NamedTuple):
 class Runner(NamedTuple):
     peer: Peer
     workers: list[Worker]
-    redis: Server
-    relay: Server
+    nodes: list[Server]
+    relays: list[Server]
 
     def run(self, scenario: Scenario, seconds: float) -> Figures:
         if any(worker.process.poll() is not None for worker in self.workers):
             raise WorkerFailed("its worker exited")
-        server = self.relay if scenario.is_distant else self.redis
+        port, *more_ports = [server.port for server in (self.relays if scenario.is_distant else self.nodes)]
         order = Order(new_keys(scenario.tasks), round(seconds * 1e3), scenario.hold_ms, scenario.away_ms)
 
         start = time.monotonic()
         before = self.cpu_seconds()
         for worker in self.workers:
-            worker.send(self.peer, server.port, order)
+            worker.send(self.peer, port, order, more_ports=more_ports)
         reports = [worker.read() for worker in self.workers]
         used = {part: total - before[part] for part, total in self.cpu_seconds().items()}
         elapsed = time.monotonic() - start
@@ -62,8 +62,8 @@ class Runner(NamedTuple):
         """Idle workers count among the others, so they cannot disturb a run unnoticed."""
         ours = {
             "client": sum(machine.cpu_seconds(worker.process.pid) for worker in self.workers),
-            "redis": machine.cpu_seconds(self.redis.pid),
-            "relay": machine.cpu_seconds(self.relay.pid),
+            "redis": sum(machine.cpu_seconds(node.pid) for node in self.nodes),
+            "relay": sum(machine.cpu_seconds(relay.pid) for relay in self.relays),
         }
         return ours | {"others": machine.busy_seconds() - sum(ours.values())}
 

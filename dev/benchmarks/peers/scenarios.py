@@ -10,6 +10,7 @@ class Scenario(NamedTuple):
     peers: list[Peer]
     tasks: int = 1  # each has a lock of its own
     processes: int = 1  # all want the same locks
+    nodes: int = 1  # several are a quorum
     is_distant: bool = False
     hold_ms: int = 0
     away_ms: int = 0
@@ -29,6 +30,7 @@ FAST_VARIANTS = [Peer("rslock", "nodelay"), Peer("redislock", "pipelined"), Peer
 # With many tasks, the releases of dropped guards could pile up, and run in another peer's turn.
 ONE_TASK = [*FAST, *POOLED, *SLOW, Peer("tenure", "dropped")]
 MANY_TASKS = [*FAST, *FAST_VARIANTS, *SLOW, Peer("Redisson", "async")]
+QUORUM = [Peer("tenure"), Peer("rslock"), Peer("rslock", "nodelay")]
 WAITING = [
     Peer("tenure"),
     Peer("rslock"),
@@ -59,4 +61,10 @@ SCENARIOS = {
     ),
     # Eight JVMs would take too long to warm up.
     "contended": Scenario("8 processes always want one lock", WAITING, processes=8, hold_ms=1, seconds=2),
+    "quorum-near-1": Scenario("quorum, loopback, 1 task", QUORUM, nodes=3),
+    "quorum-near-16": Scenario("quorum, loopback, 16 tasks", QUORUM, tasks=16, nodes=3),
+    "quorum-near-128": Scenario("quorum, loopback, 128 tasks", QUORUM, tasks=128, nodes=3),
+    "quorum-far-1": Scenario("quorum, 1 ms away, 1 task", QUORUM, nodes=3, is_distant=True),
+    "quorum-far-16": Scenario("quorum, 1 ms away, 16 tasks", QUORUM, tasks=16, nodes=3, is_distant=True),
+    "quorum-far-128": Scenario("quorum, 1 ms away, 128 tasks", QUORUM, tasks=128, nodes=3, is_distant=True),
 }

@@ -4,6 +4,7 @@ import itertools
 import json
 import select
 import subprocess
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from libraries import LANGUAGES, LIBRARIES, Peer
@@ -36,10 +37,12 @@ class Worker:
         self.seconds_worked = 0.0
         self.timeout = 0.0
 
-    def send(self, peer: Peer, port: int, order: Order, ttl_ms: int = 10_000) -> None:
+    def send(self, peer: Peer, port: int, order: Order, ttl_ms: int = 10_000, more_ports: Sequence[int] = ()) -> None:
         self.seconds_worked += order.run_ms / 1e3
         self.timeout = order.run_ms / 1e3 + PATIENCE_SECONDS
         client = peer._asdict() | {"port": port, "ttl_ms": ttl_ms}
+        if more_ports:
+            client["more_ports"] = more_ports
         try:
             print(json.dumps(order._asdict() | {"client": client}), file=self.process.stdin, flush=True)
         except BrokenPipeError:

@@ -15,6 +15,9 @@ pub(crate) struct Settings {
     library: String,
     variant: String,
     port: u16,
+    /// The other nodes of a quorum.
+    #[serde(default)]
+    more_ports: Vec<u16>,
     ttl_ms: u64,
     poll_ms: u64,
 }
@@ -31,14 +34,24 @@ impl Client {
         let url = format!("redis://127.0.0.1:{}", settings.port);
         // Unlike the other clients, redis-rs leaves Nagle's algorithm on by default.
         let tcp = TcpSettings::default().set_nodelay(settings.variant == "nodelay");
-        let server = url.as_str().into_connection_info().expect("invalid URL").set_tcp_settings(tcp);
+        let ports = std::iter::once(&settings.port).chain(&settings.more_ports);
+        let hosts: Vec<_> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
+        let server = |host: &String| {
+            format!("redis://{host}").into_connection_info().expect("invalid URL").set_tcp_settings(tcp.clone())
+        };
         match settings.library.as_str() {
+            "tenure" if hosts.len() > 1 => {
+                let url = format!("redlock://{}", hosts.join(","));
+                let quorum = tenure::store::Quorum::connect(&url).await.expect("cannot open the quorum");
+                quorum.init().await.expect("cannot initialise the quorum");
+                Self::Tenure(tenure::Client::new(quorum))
+            }
             "tenure" => {
                 let names = if settings.variant == "plain" { "plain" } else { "prefixed" };
                 Self::Tenure(tenure::open(&format!("{url}?names={names}")).await.expect("cannot open the store"))
             }
             "rslock" => {
-                let mut manager = LockManager::new(vec![server]);
+                let mut manager = LockManager::new(hosts.iter().map(server).collect());
                 if settings.poll_ms > 0 {
                     // rslock waits a random number of whole milliseconds below this delay.
                     manager.set_retry(1_000_000, Duration::from_millis(2 * settings.poll_ms + 1));
@@ -46,7 +59,7 @@ impl Client {
                 Self::Rslock(manager)
             }
             "bare" => {
-                let client = redis::Client::open(server).expect("invalid URL");
+                let client = redis::Client::open(server(&hosts[0])).expect("invalid URL");
                 let mut connection = client.get_multiplexed_async_connection().await.expect("cannot connect");
                 let load = redis::cmd("SCRIPT").arg("LOAD").arg(DELETE_OWN).take();
                 let script = load.query_async(&mut connection).await.expect("cannot load the script");
