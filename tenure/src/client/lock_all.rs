@@ -92,7 +92,7 @@ impl Client {
     /// free, [`try_lock_all`](Self::try_lock_all) is faster.
     ///
     /// Once a lock has met an outage and has [fallen back](crate::LockBuilder::fallback), each later lock on that node
-    /// that gets no answer in time fails with the same error, until one of them is granted.
+    /// that gets no answer in time fails with the same error, until the node grants one.
     ///
     /// If a hold is lost while others are waited for, as may happen without renewals, it is taken again.
     /// [`max_hold`](crate::LockBuilder::max_hold) counts for each lock from when it was granted: allow enough time for
@@ -199,9 +199,14 @@ impl Failure<'_> {
 async fn acquire<'a>(lock: &'a Lock, give_up_at: Moment, failures: &mut HashMap<usize, Failure<'a>>) -> Result<Guard> {
     let node = lock.client.store.inner.node_of(lock.request.key());
     let earlier = failures.get(&node).filter(|failure| failure.applies_to(lock));
+    let asked_at = lock.client.store.env.now();
     match lock.wait(give_up_at, earlier.map(|failure| &failure.error)).await {
         Ok(held) => {
-            failures.remove(&node);
+            // A re-entry and a kept hold show nothing about the node.
+            let is_new_grant = held.hold.since >= asked_at && held.hold.passes() == 0;
+            if is_new_grant {
+                failures.remove(&node);
+            }
             Ok(Guard::new(held))
         }
         Err(error) => {

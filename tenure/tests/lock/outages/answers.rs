@@ -95,3 +95,16 @@ async fn a_grant_ends_the_outage_of_several_locks() {
     let error = client.lock_all(&locks).timeout(ms(130)).await.unwrap_err();
     assert!(error.to_string().contains("\"c\" may be free"), "{error}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_reentry_does_not_end_the_outage_of_several_locks() {
+    let (client, store) = client();
+    let owner = client.owner("ann");
+    store.delay(ms(20));
+    let locks =
+        ["a", "b", "c"].map(|name| owner.lock(name).fallback(async |_, _| Ok(Fallback::Unlocked)).build().unwrap());
+    let _outer = locks[1].lock().await.unwrap();
+    store.fault(Fault::Hang);
+    let guards = owner.lock_all(&locks).timeout(ms(500)).await.unwrap();
+    assert_eq!(guards.iter().map(tenure::Guard::is_degraded).collect::<Vec<_>>(), [true, false, true]);
+}
