@@ -113,8 +113,8 @@ impl QuorumBuilder {
         self
     }
 
-    /// How long the nodes remember the last fence of a free lock: 60 s by default, 1 ms to 24 h. It has to be longer
-    /// than their clocks may differ.
+    /// How long the nodes remember the last fence of a free lock: 60 s by default, 1 ms to 24 h. It has to be well
+    /// above the difference between any two clocks of nodes and clients.
     pub fn retention(mut self, retention: Duration) -> Self {
         self.retention = retention;
         self

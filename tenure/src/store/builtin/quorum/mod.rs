@@ -119,7 +119,7 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(250);
 /// There is at most one holder, as long as the clocks of client and nodes run at rates that differ by less than a
 /// hundredth, and no node loses data without a restart that shows it. Fences rise strictly, whatever the clocks do, as
 /// long as a majority of the nodes keeps its data and remembers the lock's last fence: for `retention` after the last
-/// use. After that the clients' clocks decide, and must not differ by more.
+/// use. After that the clocks of clients and nodes decide: they must differ by less, and must not jump.
 ///
 /// The user of a node needs permissions for `INFO` and `CONFIG GET`, besides those of [`Redis`](crate::store::Redis).
 /// Without them a client counts from its own connection how long a server has been running, and the node has no vote

@@ -354,6 +354,7 @@ impl Inner {
     async fn ask_for_members(&self, mut view: Arc<View>) -> Result<Arc<View>> {
         loop {
             let asked_at = self.env.now();
+            let wall_when_asked = self.env.wall();
             let gathered =
                 self.gather_even_too_few(&view.majority(), Box::new(|node| Box::pin(self.own_records_at(node)))).await;
             let mut members_records = Vec::new();
@@ -388,6 +389,10 @@ impl Inner {
                 self.spread_members(&view.membership, &members_records).await;
             }
             let options_agreement = self.compare_and_spread_options(&view, &options_records).await;
+            // A slow answer makes a lead look larger, which is the safe side.
+            for (node, snapshot) in &members_records {
+                self.node(*node).record_clock(snapshot.now, wall_when_asked);
+            }
             let confirmed = View { read_at: Some(asked_at), is_new, options_agreement, ..View::clone(&view) };
             return self.complete_and_adopt_view(confirmed, &members_records).await;
         }
@@ -523,9 +528,6 @@ impl Inner {
         let without_vote = snapshots.iter().filter(|(node, snapshot)| !self.has_vote_at(*node, snapshot.now));
         view.without_vote = without_vote.map(|(node, _)| *node).collect();
 
-        for (node, snapshot) in snapshots {
-            self.node(*node).record_clock(snapshot.now, self.env.wall());
-        }
         let agreed_time = self.agreed_clock(snapshots.iter().map(|(_, snapshot)| snapshot.now));
         // A node makes fences from its clock, and the nodes remember the last fence of a free lock for the time
         // `retention`. If a clock is ahead by more than that, later fences could be lower than a forgotten one. We also

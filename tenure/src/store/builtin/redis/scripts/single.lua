@@ -1,6 +1,6 @@
 -- Shortcuts for a lock with at most one holder, and without waiters or tombstones. Each stores and answers the same as
 -- `lock.lua` and `write.lua`, or returns nothing and leaves the operation to them. Before that, it may only have
--- extended the caller's own key and advanced the clocks.
+-- extended the caller's own key and advanced the clocks. It may accept a damaged record that the rule refuses.
 --
 -- Takes   arguments.lua   key, has_clock, NO_FENCE, arg_*
 --         alone.lua       value, PREFIX_SIZE
@@ -18,7 +18,7 @@ elseif value and string.find(value, '^t:') then
   if arg_name == 'renew' then
     -- The first renewal of a lock that the client took without this script. It stores the fence in place of the ttl.
     function shortcut()
-      local id, inbox_and_meta_at = string.match(value, '^(%S+) %d+() ')
+      local id, inbox_and_meta_at = string.match(value, '^(%S+) %d+() %S* ')
       if id ~= arg_id or arg_fence == NO_FENCE or #value >= PREFIX_SIZE then return end
 
       local ttl_ms, left_ms = arg_ttl + 0, redis.call('PTTL', key)
