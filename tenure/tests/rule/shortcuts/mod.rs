@@ -151,6 +151,7 @@ fn run_all(server: Server, source: &str) -> Vec<Run> {
                 }
             }
         }
+        set_up.cmd("EXPIRE").arg(lock(number)).arg(3_600);
         calls.add_command(call(&sha, number, op)).arg((server == Server::WithoutRanges).then_some("whole"));
     }
     set_up.exec(&mut admin).unwrap();
