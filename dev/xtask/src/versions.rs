@@ -50,8 +50,13 @@ pub(crate) fn main() -> Outcome {
         let tests = stores.iter().map(|test| ("stores", test)).chain(faults.iter().map(|test| ("redis", test)));
         // Versions differ in what `INFO` and `CONFIG GET` answer.
         let doctor = (!program.is_empty()).then_some(("cli", &"doctor::servers::persistence"));
-        let twins = if program.is_empty() { vec![] } else { vec![("rule", &"shortcuts::"), ("rule", &"twins::")] };
-        for (target, test) in tests.chain(doctor).chain(twins) {
+        let twins: &[&str] = match stores {
+            ["postgres::"] => &[],
+            REDIS => &["twins::", "shortcuts::"],
+            // The testkit's cluster needs Redis 7.
+            _ => &["twins::", "shortcuts::the_shortcuts", "shortcuts::a_"],
+        };
+        for (target, test) in tests.chain(doctor).chain(twins.iter().map(|test| ("rule", test))) {
             run_some_tests(
                 cargo_test("--quiet --test").args([target, "--", "--include-ignored", test]).env(variable, &path),
             )?;

@@ -49,29 +49,37 @@ struct Run {
 fn the_shortcuts_do_the_same_as_the_rule() {
     let expectations = [
         (Server::Healthy, &ALL_PATHS[..]),
-        (Server::ClusterNode, &ALL_PATHS),
         (Server::DocumentedRights, &ALL_PATHS),
         (Server::WithoutRanges, &ALL_PATHS),
         (Server::Full, &["first renewal", "refused try", "release"]),
         (Server::Replica, &["refused try"]),
     ];
     for (server, expected_paths) in expectations {
-        let runs = run_all(server, &script::LOCK.source).into_iter().zip(run_all(server, &without_shortcuts()));
-        let mut paths = BTreeSet::new();
-        for ((state, op), (ours, rule)) in all_cases().into_iter().zip(runs) {
-            assert_eq!(ours.effect, rule.effect, "{server:?}: {op:?} on {state:?}");
-            if ours.is_short && !rule.is_short && ours.effect.outcome.is_some() {
-                paths.insert(match (op, state, ours.effect.outcome) {
-                    (Op::Acquire(_), _, Some(Outcome::Busy { .. })) => "refused try",
-                    (Op::Acquire(_), ..) => "first holder",
-                    (Op::Renew(_), State::Value(_), _) => "first renewal",
-                    (Op::Renew(_), ..) => "renewal",
-                    (Op::Release(_), ..) => "release",
-                });
-            }
-        }
-        assert_eq!(Vec::from_iter(paths), expected_paths, "{server:?}");
+        compare(server, expected_paths);
     }
+}
+
+#[test]
+fn the_same_holds_in_a_cluster() {
+    compare(Server::ClusterNode, &ALL_PATHS);
+}
+
+fn compare(server: Server, expected_paths: &[&str]) {
+    let runs = run_all(server, &script::LOCK.source).into_iter().zip(run_all(server, &without_shortcuts()));
+    let mut paths = BTreeSet::new();
+    for ((state, op), (ours, rule)) in all_cases().into_iter().zip(runs) {
+        assert_eq!(ours.effect, rule.effect, "{server:?}: {op:?} on {state:?}");
+        if ours.is_short && !rule.is_short && ours.effect.outcome.is_some() {
+            paths.insert(match (op, state, ours.effect.outcome) {
+                (Op::Acquire(_), _, Some(Outcome::Busy { .. })) => "refused try",
+                (Op::Acquire(_), ..) => "first holder",
+                (Op::Renew(_), State::Value(_), _) => "first renewal",
+                (Op::Renew(_), ..) => "renewal",
+                (Op::Release(_), ..) => "release",
+            });
+        }
+    }
+    assert_eq!(Vec::from_iter(paths), expected_paths, "{server:?}");
 }
 
 #[test]
