@@ -271,3 +271,26 @@ async fn a_lock_is_free_after_its_release_though_an_earlier_attempt_could_not_be
         assert!(free > count / 2, "{free} of {count} nodes are free after an outage of {outage:?}");
     }
 }
+
+/// The nodes answer a repeat of the request while its slow release is on the way.
+#[tokio::test(start_paused = true)]
+async fn a_repeated_request_does_not_make_its_release_report_a_loss() {
+    let nodes = nodes(3);
+    let client = Peer::of(&nodes, 1);
+    let name = key("a");
+    let request = stranger(1, secs(5), 0);
+    granted(&client.quorum, &request).await;
+    client.delay(ms(10));
+    tokio::time::timeout(ms(1), client.quorum.apply(&name, &request)).await.unwrap_err();
+
+    client.delay(ms(100));
+    let release = Op::Release(tenure::record::Release { id: id(1), tombstone: secs(5), fence: 0 });
+    let speed_up = async {
+        sleep(ms(1)).await;
+        client.delay(ms(1));
+    };
+    let (released, ()) = tokio::join!(client.quorum.apply(&name, &release), speed_up);
+    assert_eq!(released.unwrap().outcome, Outcome::NotHeld { was: tenure::record::Role::Holder });
+    sleep(ms(200)).await;
+    assert!(nodes.iter().all(|node| node.crowd("a") == (0, 0)));
+}

@@ -140,17 +140,18 @@ impl Inner {
     /// Records a reply in the state of its request, and starts a release in the background in two cases: the node may
     /// have granted or queued an attempt that nobody wants any more, or a release has failed and must be repeated.
     fn record_reply(self: &Arc<Self>, node: usize, key: &Key, op: &Op, reply: &Result<Reply>) {
-        let mut is_wanted = false;
+        let mut needs_undoing = true;
         // Only a reply to the present attempt at that node is recorded. An earlier attempt is never wanted.
         if let Some(request) = self.requests.lock().get(op.id())
             && request.id_at(node) == op.id()
         {
             request.record_reply(node, op, reply);
-            is_wanted = !request.is_over;
+            // A second release could overtake the holder's own, which would then report a loss.
+            needs_undoing = request.is_over && !request.gets_tombstones;
         }
 
         let release = match op {
-            Op::Acquire(acquire) if !is_wanted => release_that_undoes(acquire, reply),
+            Op::Acquire(acquire) if needs_undoing => release_that_undoes(acquire, reply),
             Op::Release(release) if self.must_repeat(node, key, release, reply) => Some(release.clone()),
             _ => None,
         };

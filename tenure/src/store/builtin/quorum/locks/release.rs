@@ -192,6 +192,7 @@ impl Inner {
         // The caller asks for tombstones if an acquisition may still be on its way. That may arrive at any node, so
         // each needs a tombstone.
         let wants_tombstones = !op.tombstone.is_zero();
+        request.gets_tombstones = wants_tombstones && was_granted_here;
         if may_be_at_any_node || wants_tombstones {
             asked.extend(voters.nodes());
             asked.sort_unstable();

@@ -102,6 +102,8 @@ pub(crate) struct Request {
     pub(super) call_mutex: Arc<tokio::sync::Mutex<()>>,
     /// It was released or has ended: what nodes still have of it is to be released.
     pub(super) is_over: bool,
+    /// Its hold is being released with tombstones, which also end a repeated acquisition at each node.
+    pub(super) gets_tombstones: bool,
     /// This process made it, and has not sent it to any node yet.
     pub(super) is_unsent: bool,
     /// When it has expired everywhere, and this entry can go.
@@ -125,6 +127,7 @@ impl Request {
             attempts: Vec::new(),
             call_mutex: Arc::default(),
             is_over: false,
+            gets_tombstones: false,
             is_unsent: false,
             keep_until: Moment(0),
         }
@@ -133,6 +136,7 @@ impl Request {
     /// Records that this process asks for the lock, also if the request had ended.
     pub(super) fn record_call(&mut self, op: &Acquire) {
         self.is_over = false;
+        self.gets_tombstones = false;
         let is_new = self.acquire.is_none() && self.attempts.is_empty();
         if is_new {
             self.is_unsent = true;
