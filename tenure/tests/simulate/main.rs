@@ -7,7 +7,7 @@
 //! | `aimed/` | a second scenario for some seeds, which aims at a rare situation |
 //! | `play.rs` | plays a scenario to its end |
 //! | `task.rs`, `lock_all.rs`, `leases.rs`, `late_caller.rs` | what the tasks do |
-//! | `network.rs`, `store.rs` | the network between the clients and the store, which is the real [`Memory`](tenure::store::Memory) or a quorum or a ring of them |
+//! | `network.rs`, `store.rs`, `lazy.rs` | the network between the clients and the store, which is the real [`Memory`](tenure::store::Memory) or a quorum or a ring of them |
 //! | `history.rs`, `lock.rs`, `pending.rs`, `hold_view.rs` | check all that happens |
 //! | `ledger.rs`, `judge/` | note each call, and afterwards demand a witness for each answer |
 //!
@@ -59,6 +59,7 @@ mod history;
 mod hold_view;
 mod judge;
 mod late_caller;
+mod lazy;
 mod leases;
 mod ledger;
 mod lock;

@@ -20,13 +20,14 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tenure::internals::{Cause, Env, because, cause};
 use tenure::record::{Entry, Inbox, Micros, Notification, NotificationKind, Op, Reply, RequestId};
-use tenure::store::{HoldListener, Hub, Lazy, Memory, Quorum, Store, Wakeup, Watch};
+use tenure::store::{HoldListener, Hub, Memory, Quorum, Store, Wakeup, Watch};
 use tenure::{Client, Error, ErrorKind, Key, Result};
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::history::{History, log};
 use crate::judge::evidence::{End, Exchange, Span, request_of};
+use crate::lazy::OrderedLazy;
 use crate::scenario::{Odds, Scenario};
 use crate::store::{SimulatedStore, name_of, name_of_lock, number_of};
 use crate::task::TICKS;
@@ -201,18 +202,11 @@ impl Network {
         Arc::new(quorum.build().expect("the options are valid"))
     }
 
-    /// A lazy store takes one round trip to open.
     fn perhaps_lazy(&self, process: usize, store: SimulatedStore) -> Arc<dyn Store> {
         if !self.0.scenario.processes[process].is_lazy {
             return Arc::new(store);
         }
-        let limit = self.0.scenario.longest(|lock| lock.op_timeout);
-        let open = move |store: SimulatedStore| async move {
-            let connected = timeout(limit, store.network.send(&store, Arc::new([]))).await;
-            connected.map_err(|_| Error::new(ErrorKind::Unavailable, "the store does not accept the connection"))??;
-            Ok(store)
-        };
-        Arc::new(Lazy::with("memory", move || open(store.clone())))
+        Arc::new(OrderedLazy::new(store, self.0.scenario.longest(|lock| lock.op_timeout)))
     }
 
     pub(crate) fn watch(&self, store: &SimulatedStore, key: &Key, id: RequestId) -> Watch {
