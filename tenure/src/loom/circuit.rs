@@ -19,7 +19,7 @@ const COOL_DOWN: Duration = Duration::from_secs(1);
 fn circuit(world: &World) -> Arc<Circuit> {
     let env = world.client().store.env.clone();
     let open = Some(Open { since: world.now(), trial_at: world.now(), has_trial: false });
-    let status = Mutex::new(Status { failures: 1, open, last_error: None });
+    let status = Mutex::new(Status { failures: 1, hang_ups: 0, open, last_error: None });
     Arc::new(Circuit { kind: "memory", failures: 1, cool_down: COOL_DOWN, silence: COOL_DOWN, env, status })
 }
 
