@@ -54,6 +54,7 @@ async fn main() {
 
 fn report(what: &str, ours: f64, bare: f64, limit: f64) {
     let absolutes = format!("{:.1} thousand against {:.1} thousand", ours / 1e3, bare / 1e3);
+    let limit = (limit * 100.0).round() / 100.0;
     figure(&format!("instructions of Redis, {what}"), ours / bare, Limit::AtMost(limit), &absolutes);
 }
 
