@@ -94,7 +94,7 @@ async fn leave_in_quorum() {
     for n in 0..NAMES {
         client.lock(format!("lock {n}")).await.expect("it is free").release().await.expect("it is held");
     }
-    let keys: f64 = nodes[0].command(&["DBSIZE"]).parse().expect("a number");
+    let keys: f64 = nodes[0].command(&["DBSIZE"]).trim().trim_start_matches(':').parse().expect("a number");
     let each = (memory(&nodes[0]) - before) as f64 / keys;
     figure(
         "memory of a released name at a node of a quorum, KiB",
