@@ -13,7 +13,7 @@ use std::cell::Cell;
 
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill, killpg};
-use nix::unistd::{Pid, getpgid, getpgrp};
+use nix::unistd::{Pid, getpgid, getpgrp, getsid};
 use tenure::record::RequestId;
 
 use super::limit_mark;
@@ -35,6 +35,8 @@ pub(crate) struct Processes {
     /// Whether [`are_gone`](Self::are_gone) has seen that no process of the group runs. Its id may belong to others
     /// then.
     has_group_ended: Cell<bool>,
+    /// Whether processes that have left the command's session count as its own.
+    includes_detached: bool,
 }
 
 /// The variable for a command that runs under `request`. It lists the requests that we run under ourselves first.
@@ -45,7 +47,25 @@ pub(crate) fn requests_variable(request: RequestId) -> (&'static str, String) {
 
 impl Processes {
     pub(crate) fn new(command: Pid, group: Pid, request: impl ToString, is_daemon: bool) -> Self {
-        Self { command, group, request: request.to_string(), is_daemon, has_group_ended: Cell::new(false) }
+        Self {
+            command,
+            group,
+            request: request.to_string(),
+            is_daemon,
+            has_group_ended: Cell::new(false),
+            includes_detached: true,
+        }
+    }
+
+    /// From now on, a process that has called `setsid` is neither waited for nor signalled.
+    pub(crate) fn exclude_detached(&mut self) {
+        self.includes_detached = false;
+    }
+
+    /// The command starts in our session, and may have begun one of its own.
+    fn is_in_session(&self, pid: Pid) -> bool {
+        let session = getsid(Some(pid));
+        session == getsid(None) || session == Ok(self.command)
     }
 
     fn has_own_group(&self) -> bool {
@@ -190,7 +210,9 @@ impl Processes {
 
     /// The command's processes that have left the group.
     fn processes_outside_group(&self) -> impl Iterator<Item = Pid> {
-        all_pids(self.command).filter(|pid| !self.is_ours_in_group(*pid) && self.is_marked_as_ours(*pid))
+        all_pids(self.command)
+            .filter(|pid| self.includes_detached || self.is_in_session(*pid))
+            .filter(|pid| !self.is_ours_in_group(*pid) && self.is_marked_as_ours(*pid))
     }
 
     /// Whether the process has the id of our request in its environment. If the command is a daemon, the limit mark is

@@ -122,7 +122,23 @@ impl<'a> Supervisor<'a> {
             self.plan_kill_within(self.options.grace);
         }
 
-        self.wait_for_processes(signals).await;
+        if self.kill_at.is_some() {
+            // All processes have got TERM already.
+            self.wait_for_processes(None, signals).await;
+        } else if let Some(signal) = self.end_signal {
+            // The signal may have missed the orphans, because they have left the command's process group.
+            self.child.processes.signal_orphans(signal);
+            // While we hold the lock, only `--max-hold` limits how long the remaining processes may take.
+            if let Some(rest) = self.rest_of_max_hold() {
+                self.plan_kill_within(rest + self.options.grace);
+            }
+            self.wait_for_processes(None, signals).await;
+        } else if was_killed(status) && !has_stopped_command && !self.options.is_daemon {
+            self.wait_for_step_of_killed_script(signals).await;
+        }
+        // Otherwise we have killed all processes already, or the command has ended by itself, and its background
+        // processes may run on.
+
         Ok(match self.stop_reason {
             Some(StopReason::LockLost) => self.report_loss(),
             // `max_hold` is always set in this case.
@@ -344,29 +360,30 @@ impl<'a> Supervisor<'a> {
         };
     }
 
+    fn rest_of_max_hold(&self) -> Option<Duration> {
+        self.options.max_hold.map(|limit| limit.saturating_sub(self.guard.held_for()))
+    }
+
+    /// The step may still be at work. We do not pass the script's signal on, and leave its daemons alone.
+    async fn wait_for_step_of_killed_script(&mut self, signals: &mut Signals) {
+        self.child.processes.exclude_detached();
+        let term_at = self.rest_of_max_hold().map(|rest| clock::now() + rest);
+        self.wait_for_processes(term_at, signals).await;
+
+        if let OnLost::Signal(signal) = self.options.on_lost
+            && !self.guard.is_held()
+            && !self.has_carried_out_on_lost
+        {
+            self.signal_all_and_report(signal);
+        }
+    }
+
     /// Waits for the command's remaining processes after its own process has ended, so that the caller keeps the lock
     /// meanwhile.
     ///
-    /// The wait ends early if `kill_at` comes, or if the lock is lost.
-    async fn wait_for_processes(&mut self, signals: &mut Signals) {
-        let is_kill_planned = self.kill_at.is_some();
-        if !is_kill_planned && self.end_signal.is_none() {
-            // There is nothing to wait for. Either the command has ended by itself, and we let its background processes
-            // run on. Or we have stopped the command, and have killed all its processes already.
-            return;
-        }
-
-        // If a kill is planned, the orphans have got TERM already. If none is planned, `end_signal` may have missed
-        // them, because they have left the command's process group.
-        if !is_kill_planned && let Some(signal) = self.end_signal {
-            self.child.processes.signal_orphans(signal);
-            // While we hold the lock, only `--max-hold` limits how long the remaining processes may take.
-            if let Some(max_hold) = self.options.max_hold {
-                let rest_of_max_hold = max_hold.saturating_sub(self.guard.held_for());
-                self.plan_kill_within(rest_of_max_hold + self.options.grace);
-            }
-        }
-
+    /// The wait ends early if `kill_at` comes, or if the lock is lost. `term_at` is the end of `--max-hold` for processes
+    /// that have got no signal yet.
+    async fn wait_for_processes(&mut self, mut term_at: Option<Instant>, signals: &mut Signals) {
         let report_at = clock::now() + REPORT_AFTER;
         let mut has_reported_wait = false;
         while !self.child.processes.are_gone() {
@@ -391,6 +408,12 @@ impl<'a> Supervisor<'a> {
                     self.signal_all_and_report(Signal::SIGKILL);
                 }
                 return;
+            }
+            if term_at.is_some_and(|moment| clock::now() >= moment) {
+                term_at = None;
+                self.reporter.say(&Event::MaxHold { held_ms: ms(self.guard.held_for()) });
+                self.send_term_to_all();
+                self.plan_kill_within(self.options.grace);
             }
             if self.is_kill_due() {
                 self.signal_all_and_report(Signal::SIGKILL);
@@ -447,6 +470,11 @@ fn end_signal_of(status: ExitStatus) -> Option<Signal> {
     // it also tells many programs to read their settings again.
     let end_signals = [Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM, Signal::SIGHUP];
     end_signals.into_iter().find(|signal| status.signal() == Some(*signal as i32))
+}
+
+/// Whether KILL has ended the command, or a shell reports that KILL or TERM has ended its script.
+fn was_killed(status: ExitStatus) -> bool {
+    status.signal() == Some(Signal::SIGKILL as i32) || matches!(status.code(), Some(137 | 143))
 }
 
 /// Waits until `moment`, or for ever without one.

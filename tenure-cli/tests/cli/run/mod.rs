@@ -1,6 +1,7 @@
 //! `tenure run`: exit codes, waiting, and what the command finds.
 
 mod environment;
+mod killed;
 mod late_reply;
 mod loss;
 mod signals;

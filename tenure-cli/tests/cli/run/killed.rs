@@ -1,0 +1,87 @@
+//! A script whose shell is killed while a step still runs.
+
+use std::fs;
+
+use crate::support::{Running, Store, arrange, code, eventually, is_alive, number_in, text, wait_for_file};
+
+const PROCESSES_LEFT: &str = "has ended, but processes that it started have not";
+
+/// Runs a script. In it, `start NAME [WRAPPER…]` starts a process that works until its file NAME is removed.
+fn run(store: &Store, options: &[&str], script: &str) -> Running {
+    store.script(
+        "step",
+        "trap 'touch $1.told' TERM HUP INT; echo $$ > $1; while [ -e $1 ]; do sleep 0.02; done; touch $1.done",
+    );
+    let start =
+        r#"start() { name=$1; shift; "$@" ./step $name > /dev/null 2>&1 & until [ -s $name ]; do sleep 0.02; done; }"#;
+    let script = format!("cd '{}'; {start}; {script}", store.dir.path().display());
+    store.start(&[&["run"], options, &["x", "--", "sh", "-c", &script]].concat())
+}
+
+fn finish_undisturbed(store: &Store, name: &str) {
+    fs::remove_file(store.path(name)).unwrap();
+    wait_for_file(&store.path(&format!("{name}.done")));
+    assert!(!store.path(&format!("{name}.told")).exists(), "{name} has got a signal");
+}
+
+#[test]
+fn the_step_of_a_killed_script_keeps_the_lock_and_its_daemon_does_not() {
+    for (wrapper, end, expected) in [
+        ("", "kill -KILL $$", 137),
+        ("timeout 600", "kill -KILL $$", 137),
+        ("", "exit 137", 137),
+        ("timeout 600", "exit 143", 143),
+    ] {
+        let store = Store::sqlite();
+        let mut running = run(&store, &[], &format!("start daemon setsid; start work {wrapper}; {end}"));
+        running.wait_for_message(PROCESSES_LEFT);
+        assert_eq!(store.counts("x").0, 1, "{wrapper}, {end}");
+
+        finish_undisturbed(&store, "work");
+        assert_eq!((running.code(), store.counts("x").0), (expected, 0));
+        finish_undisturbed(&store, "daemon");
+    }
+}
+
+#[test]
+fn after_another_exit_code_a_background_process_keeps_no_lock() {
+    for exit in [0, 1, 129, 139] {
+        let store = Store::sqlite();
+        assert_eq!(run(&store, &[], &format!("start work; exit {exit}")).code(), exit);
+        assert_eq!(store.counts("x").0, 0);
+        finish_undisturbed(&store, "work");
+    }
+}
+
+#[test]
+fn max_hold_ends_the_step_of_a_killed_script_and_spares_its_daemon() {
+    let (store, output) = arrange("the script is killed before --max-hold ends it", |seconds| {
+        let store = Store::sqlite();
+        let options = [&format!("--max-hold={seconds}s"), "--grace=100ms", "-v"];
+        let output = run(&store, &options, "start daemon setsid; start work timeout 600; kill -KILL $$").output();
+        (code(output.status) != 124).then_some((store, output))
+    });
+    let said = text(&output.stderr);
+    assert!(said.split_once("sent SIGTERM").is_some_and(|(_, later)| later.contains("sent SIGKILL")), "{said}");
+    assert_eq!((code(output.status), store.counts("x").0), (137, 0));
+    let step = number_in(&store.path("work"));
+    eventually("the step is gone", || !is_alive(step));
+    finish_undisturbed(&store, "daemon");
+}
+
+#[test]
+fn on_lost_applies_to_the_step_of_a_killed_script() {
+    for on_lost in ["kill", "warn", "signal:HUP"] {
+        let store = Store::sqlite();
+        let mut running = run(&store, &["--max-hold=1h", "--on-lost", on_lost], "start work; kill -KILL $$");
+        running.wait_for_message(PROCESSES_LEFT);
+        let step = number_in(&store.path("work"));
+        assert_eq!(store.code(&["break", "--yes", "x"]), 0);
+        assert_eq!(running.code(), if on_lost == "kill" { 76 } else { 137 });
+        match on_lost {
+            "kill" => eventually("the step is gone", || !is_alive(step)),
+            "warn" => finish_undisturbed(&store, "work"),
+            _ => wait_for_file(&store.path("work.told")),
+        }
+    }
+}
