@@ -288,6 +288,20 @@ impl StoreChoice {
         }
     }
 
+    /// Our configuration file, if a `tenure` with these changed variables would miss it, and fall back to another store.
+    /// A file in the command's own home is a choice, and no fallback.
+    pub(crate) fn config_missed_with<'a>(&self, changed: impl Fn(&str) -> Option<&'a str>) -> Option<&Path> {
+        let Source::File { path, .. } = &self.source else { return None };
+        // A daemon passes a SQLite file on as its pin.
+        if scheme(&self.url) == "sqlite" {
+            return None;
+        }
+        let found = config::first_store_in(config::files_with(changed).into_iter()).ok()?;
+        let falls_back =
+            found.is_none_or(|found| found.path == Path::new(config::MACHINE_FILE) && found.url != self.url);
+        falls_back.then_some(path)
+    }
+
     /// The value of [`pin::VARIABLE`] that goes with [`url_for_command`](Self::url_for_command).
     pub(crate) fn pin_for_command(&self) -> Option<String> {
         self.pin.as_ref().map(output::json)
@@ -324,7 +338,7 @@ impl StoreChoice {
             let pin = match &source {
                 Source::Option | Source::Variable => self.pin.clone(),
                 Source::File { path, .. } => Some(Pin::new(&url, &self.url, Some(path.display().to_string()))),
-                // An inner `tenure` finds this file by itself, and should still warn that no store is configured.
+                // A pin would keep an inner `tenure` from warning that no store is configured.
                 Source::Default { .. } if url == self.url => None,
                 Source::Default { .. } => Some(Pin::new(&url, &self.url, None)),
             };

@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use tenure::internals::shorten_for_message;
 
-use super::folders::user_folder;
+use super::folders::folder;
 use super::name::without_password;
 use super::paths::is_relative_file;
 use crate::shared::exit::{Failure, Result};
 use crate::shared::home::advice_if_inherited;
 
 /// The file for all users of the machine.
-const MACHINE_FILE: &str = "/etc/tenure/config.toml";
+pub(super) const MACHINE_FILE: &str = "/etc/tenure/config.toml";
 /// The largest file, in bytes.
 const MAX_FILE_SIZE: u64 = 1 << 20;
 /// The bit in the mode of a file that lets every user read it.
@@ -42,7 +42,13 @@ pub(crate) struct Configured {
 
 /// The user's file, and then the machine's.
 pub(super) fn files() -> Vec<PathBuf> {
-    match user_folder("XDG_CONFIG_HOME", ".config") {
+    files_with(|_| None)
+}
+
+/// The same for a command whose environment differs from ours by the variables of `changed`.
+pub(super) fn files_with<'a>(changed: impl Fn(&str) -> Option<&'a str>) -> Vec<PathBuf> {
+    let variable = |name| changed(name).map(Into::into).or_else(|| std::env::var_os(name));
+    match folder(variable("XDG_CONFIG_HOME"), variable("HOME"), ".config") {
         Some(folder) => vec![folder.join("config.toml"), PathBuf::from(MACHINE_FILE)],
         None => vec![PathBuf::from(MACHINE_FILE)],
     }

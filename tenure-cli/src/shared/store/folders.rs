@@ -17,13 +17,13 @@ pub(super) fn default_path() -> Result<String> {
 }
 
 /// `tenure` in the folder that `variable` names, or else in `usual` below the user's home.
-pub(super) fn user_folder(variable: &str, usual: &str) -> Option<PathBuf> {
+fn user_folder(variable: &str, usual: &str) -> Option<PathBuf> {
     folder(std::env::var_os(variable), std::env::var_os("HOME"), usual)
 }
 
 /// The folder `tenure` in the folder `named`, or else in `home/usual`. As the XDG specification demands, a relative
 /// path is ignored.
-fn folder(named: Option<OsString>, home: Option<OsString>, usual: &str) -> Option<PathBuf> {
+pub(super) fn folder(named: Option<OsString>, home: Option<OsString>, usual: &str) -> Option<PathBuf> {
     let absolute = |path: OsString| Some(PathBuf::from(path)).filter(|path| path.is_absolute());
     let folder = match named.and_then(absolute) {
         Some(named) => named,

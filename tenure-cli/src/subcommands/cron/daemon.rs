@@ -46,7 +46,7 @@ pub(super) async fn run(options: &Cron, root: &clap::Command, store_option: Opti
     signals.listen(&signals::RELOAD)?;
     // We catch these signals only so that they do not kill us.
     signals.listen(&signals::IGNORED)?;
-    let crontab = crontab::read(options, root, &|event, text| out.report(event, text))?;
+    let crontab = crontab::read(options, store_option, root, &|event, text| out.report(event, text))?;
     // Reading the crontab can block for ever if it is a pipe, and TERM and INT must be able to kill us then. So we
     // catch them only now.
     signals.listen(&signals::STOP)?;

@@ -125,7 +125,7 @@ pub(crate) async fn cron(store: Option<&str>, options: &Cron, build_cli: fn() ->
         reload_socket::request_reload()?;
     } else if options.check {
         let print_mistake = |event: &serde_json::Value, text: &str| out.report(event, text);
-        let crontab = crontab::read(options, &build_cli(), &print_mistake)?;
+        let crontab = crontab::read(options, store, &build_cli(), &print_mistake)?;
         check::store(&crontab, store, options, out)?;
         check::print(&crontab.jobs, out)?;
     } else {

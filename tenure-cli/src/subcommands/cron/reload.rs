@@ -110,7 +110,8 @@ impl Reloader<'_> {
             return Err(format!("{file} is no regular file, so it cannot be read again without a restart"));
         }
 
-        let read_result = crontab::read(self.options, self.root, &|event, text| self.log.report(event, text));
+        let read_result =
+            crontab::read(self.options, self.store_option, self.root, &|event, text| self.log.report(event, text));
         let crontab = read_result.map_err(|failure| failure.message)?;
 
         let has_crontab_url_changed = crontab.store_url() != self.url_in_crontab;

@@ -166,8 +166,26 @@ fn lines_that_share_the_file_of_flock_get_a_warning() {
         (
             "flock -xn -E 0 lock ./a",
             "flock -s -w 5 lock ./b",
-            &["run -n -E 0 first-flock --", "run -s -w SECONDS first"],
+            &["run -n -E 0 first-flock --", "run -s -w SECONDS -E 1 first"],
         ),
+        ("flock -n lock ./a", "flock -nE7 lock ./b", &["run -n -E 1 first", "run -n -E 7 first"]),
+        (
+            "flock -nE 0 lock ./a && ./c",
+            "flock -n -E $hunter2 lock ./b",
+            &["run -n -E 0 first", "run -n -E CODE first"],
+        ),
+        (
+            "flock -n --conflict-exit-code=9 lock ./a",
+            "flock --conflict-exit-code 0 -w5 lock ./b",
+            &["run -n -E 9 first", "run -w SECONDS -E 0 first"],
+        ),
+        (
+            "flock lock ./a",
+            "flock -n own flock lock ./b",
+            &["run first-flock --", "run first-flock --` directly before flock number 2"],
+        ),
+        ("tenure run o -- flock lock ./a", "flock -n own tenure run o -- flock lock ./b", &[]),
+        ("flock /one/flock ./a", "flock /two/flock ./a", &[]),
         ("tenure run -n -E 0 orders -- flock -n lock ./a", "flock lock ./b", &["run orders --"]),
         ("tenure run a -- flock lock ./a", "tenure run b -- flock lock ./b", &["run b --"]),
         ("flock lock ./a", "tenure run first -- flock lock ./b", &both),
@@ -207,6 +225,13 @@ fn lines_that_share_the_file_of_flock_get_a_warning() {
             assert!(said.contains(&format!("/tenure {cure}")) && !said.contains("hunter2"), "{said}");
         }
     }
+}
+
+#[test]
+fn a_dispatcher_gets_no_second_cure_for_the_end_of_its_line() {
+    let warned = ["php artisan schedule:run | grep -v Nothing", r"[ $(date +\%u) = 1 ] && php artisan schedule:run"];
+    let cured = warned.map(|line| format!("{line} >> /dev/null 2>&1 &"));
+    assert_warns("End the line with `>> /dev/null 2>&1 &`", &warned, &cured.each_ref().map(String::as_str));
 }
 
 #[test]

@@ -1,11 +1,11 @@
-//! Which store a `tenure` uses inside a job, a hook or a leader's program, if the daemon has a SQLite file.
+//! Which store a `tenure` uses inside a job, a hook or a leader's program.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
 use super::{Daemon, read, wait_for_lines, write};
-use crate::support::Store;
+use crate::support::{Store, text};
 
 /// Creates homes with configurations, and the program `which`, which prints the name of its store's file.
 fn homes() -> Store {
@@ -86,5 +86,32 @@ fn only_a_different_configuration_overrides_the_pin_and_never_an_explicit_store(
         command.arg(format!("mkdir two; ln -sfn two current; {program} >> said; exec sleep 3600"));
         let _leader = Daemon::of(&store, "web1", command);
         assert_eq!(first_line(&store, "said"), expected, "{home}{options}: {program}");
+    }
+}
+
+#[test]
+fn a_lock_in_a_line_gets_a_warning_if_the_crontab_hides_the_configuration() {
+    let store = homes();
+    fs::create_dir_all(store.path("redis/.config/tenure")).unwrap();
+    fs::write(store.path("redis/.config/tenure/config.toml"), "store = 'redis://:hunter2@db1'").unwrap();
+    let locks = "tenure run o -- flock lock ./a";
+    for (home, options, variables, command, is_warned) in [
+        ("redis", "", "HOME=$T", locks, true),
+        ("redis", "", "XDG_CONFIG_HOME=$T", "sh -c 'tenure run o -- ./a'", true),
+        ("redis", "", "HOME=$T", "./a", false),
+        ("redis", "", "HOME=$T", "tenure --store redis://db1 run o -- ./a", false),
+        ("redis", "", "", locks, false),
+        ("redis", "", "HOME=$T/app", locks, false),
+        ("redis", "", "HOME=$T\nXDG_CONFIG_HOME=$T/redis/.config", locks, false),
+        ("redis", "", "HOME=$T\nTENURE_STORE=redis://:hunter2@db1", locks, false),
+        ("redis", " --store redis://db1", "HOME=$T", locks, false),
+        ("daemon", "", "HOME=$T", locks, false),
+    ] {
+        let variables = variables.replace("$T", store.dir.path().to_str().unwrap());
+        write(&store, &format!("TENURE_APP=shop\n{variables}\n@daily {command}"));
+        let output = at_home(&store, home, &format!("cron --check shop{options}")).output().unwrap();
+        let said = text(&output.stderr);
+        assert!(output.status.success() && !said.contains("hunter2"), "{said}");
+        assert_eq!(said.contains("locks in another store"), is_warned, "{variables}, {command}: {said}");
     }
 }

@@ -54,8 +54,13 @@ pub(super) type Report<'a> = &'a dyn Fn(&Value, &str);
 /// Reads the crontab into jobs, and passes each warning to `report`. It fails if the file has any error.
 ///
 /// `root` is clap's definition of the whole command, with which the options in a comment `# tenure: NAME OPTIONS` are
-/// parsed.
-pub(super) fn read(cron: &Cron, root: &clap::Command, report: Report<'_>) -> Result<Crontab> {
+/// parsed. `store_option` is the value of `--store`.
+pub(super) fn read(
+    cron: &Cron,
+    store_option: Option<&str>,
+    root: &clap::Command,
+    report: Report<'_>,
+) -> Result<Crontab> {
     let file = cron.file().display();
     // We may have been started in a link such as `current`, which a deployment has since pointed to a new release. Our
     // process is still in the old release, so a relative path would lead to the old crontab.
@@ -89,7 +94,7 @@ pub(super) fn read(cron: &Cron, root: &clap::Command, report: Report<'_>) -> Res
         job.options.inherit(cron.keep_output, cron.on_failure.as_deref());
     }
 
-    for warning in habits::warnings(&parser.jobs) {
+    for warning in habits::warnings(&parser.jobs, store_option) {
         warn(Some(warning.line), &warning.text);
     }
     Ok(Crontab { jobs: parser.jobs, store: parser.store, has_empty_store: parser.has_empty_store })

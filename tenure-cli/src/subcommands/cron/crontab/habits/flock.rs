@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
-use super::words::{Script, file_name};
+use super::words::file_name;
 use super::{Job, Line, Warning, advice_to_keep_name};
 
 /// The long options with a value: those of flock, and then the further ones of `tenure run`.
@@ -40,23 +40,26 @@ struct User<'a> {
     outer_locks: Vec<&'a str>,
     /// Those of each `tenure run` that the flock runs.
     inner_locks: Vec<&'a str>,
-    /// A further command follows the flock, and may depend on its exit code.
-    is_followed: bool,
+    /// How many other flocks of the same command run this one.
+    outer_flocks: usize,
 }
 
 /// The arguments of flock or of `tenure run`, which has the same options.
+#[derive(Default)]
 struct Arguments<'a> {
     /// The file, or the lock's name.
     lock: &'a str,
     is_shared: bool,
     does_not_wait: bool,
     has_timeout: bool,
+    /// The value of `-E`.
+    busy_code: Option<&'a str>,
 }
 
 impl<'a> Arguments<'a> {
     /// `None` after an unknown option, whose value could be taken for the lock.
     fn read(words: &[&'a str]) -> Option<Self> {
-        let mut arguments = Self { lock: "", is_shared: false, does_not_wait: false, has_timeout: false };
+        let mut arguments = Self::default();
         let mut words = words.iter().copied();
         loop {
             let word = words.next()?;
@@ -76,8 +79,14 @@ impl<'a> Arguments<'a> {
             arguments.does_not_wait |= letters.contains('n') || word == "--nb" || word.starts_with("--nonblock");
             arguments.has_timeout |=
                 letters.contains('w') || word.starts_with("--wait") || word.starts_with("--timeout");
-            if (letters == rest && letters.ends_with(['w', 'E'])) || OPTIONS_WITH_VALUE.contains(&word) {
-                words.next();
+
+            let value = if (letters == rest && letters.ends_with(['w', 'E'])) || OPTIONS_WITH_VALUE.contains(&word) {
+                words.next()?
+            } else {
+                word.split_once('=').map_or(&rest[letters.len()..], |(_, value)| value)
+            };
+            if letters.ends_with('E') || word.starts_with("--conflict-exit-code") {
+                arguments.busy_code = Some(value);
             }
         }
     }
@@ -135,31 +144,51 @@ fn add_users<'a>(line: &'a Line<'_>, users_by_file: &mut BTreeMap<File<'a>, Vec<
             if let ["cd", target, ..] = words[..] {
                 directory = target;
             }
-            let Some(program) = words.iter().position(|word| file_name(word) == "flock") else { continue };
-            // Each container has files of its own.
-            if runner.iter().chain(&words[..program]).any(|word| file_name(word) == "docker") {
-                continue;
-            }
-            let Some(flock) = Arguments::read(&words[program + 1..]) else { continue };
-            let Some(file) = identify(flock.lock, directory, job) else { continue };
-
-            let users = users_by_file.entry(file).or_default();
-            if users.last().is_none_or(|user| user.job.line != job.line) {
-                let outer_locks = [tenure_locks(&runner), tenure_locks(&words[..program])].concat();
-                let mut inner_locks = tenure_locks(&words[program..]);
-                for inner in line.scripts.iter().filter(|inner| inner.runner.iter().any(|word| word == words[program]))
-                {
-                    inner_locks.extend(inner.local_commands().iter().flat_map(|words| tenure_locks(words)));
+            for (outer_flocks, (program, flock)) in flocks(&words).into_iter().enumerate() {
+                // Each container has files of its own.
+                if runner.iter().chain(&words[..program]).any(|word| file_name(word) == "docker") {
+                    continue;
                 }
-                let is_followed = line.scripts.iter().any(has_command_behind_flock);
-                users.push(User { job, flock, outer_locks, inner_locks, is_followed });
+                let Some(file) = identify(flock.lock, directory, job) else { continue };
+
+                let users = users_by_file.entry(file).or_default();
+                if users.last().is_none_or(|user| user.job.line != job.line) {
+                    let outer_locks = [tenure_locks(&runner), tenure_locks(&words[..program])].concat();
+                    let inner_locks = inner_locks(line, &words[program..]);
+                    let outer_flocks = outer_flocks + flocks(&runner).len();
+                    users.push(User { job, flock, outer_locks, inner_locks, outer_flocks });
+                }
             }
         }
     }
 }
 
+/// The position and the arguments of each flock in the words of one command.
+fn flocks<'a>(words: &[&'a str]) -> Vec<(usize, Arguments<'a>)> {
+    let mut found: Vec<(usize, Arguments<'_>)> = Vec::new();
+    for (position, word) in words.iter().enumerate() {
+        let is_lock_file = found.last().is_some_and(|(_, flock)| flock.lock == *word);
+        if file_name(word) == "flock"
+            && !is_lock_file
+            && let Some(flock) = Arguments::read(&words[position + 1..])
+        {
+            found.push((position, flock));
+        }
+    }
+    found
+}
+
+/// The locks of tenure under the flock with which `words` begin.
+fn inner_locks<'a>(line: &'a Line<'_>, words: &[&'a str]) -> Vec<&'a str> {
+    let mut locks = tenure_locks(words);
+    for inner in line.scripts.iter().filter(|inner| inner.runner.iter().any(|word| word == words[0])) {
+        locks.extend(inner.local_commands().iter().flat_map(|words| tenure_locks(words)));
+    }
+    locks
+}
+
 /// The lock of each `tenure run` in the words of one command.
-fn tenure_locks<'a>(words: &[&'a str]) -> Vec<&'a str> {
+pub(super) fn tenure_locks<'a>(words: &[&'a str]) -> Vec<&'a str> {
     let is_tenure = |word: &str| file_name(word) == "tenure" || own_path().is_some_and(|path| path == word);
     let mut locks = Vec::new();
     for (index, word) in words.iter().enumerate() {
@@ -171,12 +200,6 @@ fn tenure_locks<'a>(words: &[&'a str]) -> Vec<&'a str> {
         }
     }
     locks
-}
-
-fn has_command_behind_flock(script: &Script) -> bool {
-    // The word may be a quoted script that has the flock.
-    let mut from_flock = script.tokens.iter().skip_while(|token| !token.text().contains("flock"));
-    from_flock.any(|token| token.is_operator(&["&&", "||", ";"]))
 }
 
 /// `None` for a file descriptor, and for a path that a program computes.
@@ -210,27 +233,45 @@ fn lock_in_use<'a>(users: &[User<'a>], job_names: &BTreeSet<&str>) -> Option<&'a
 }
 
 fn warning(user: &User<'_>, other_line: usize, name: &str) -> String {
-    let shared = if user.flock.is_shared { "-s " } else { "" };
-    let (wait, time) = if user.flock.does_not_wait && user.is_followed {
-        // With `-E 0`, a command behind `&&`, `then` or `set -e` would run although the work was skipped.
-        ("-n -E 1 ", "")
-    } else if user.flock.does_not_wait {
-        ("-n -E 0 ", "")
-    } else if user.flock.has_timeout {
-        ("-w SECONDS ", ". Take SECONDS from flock")
+    let options = same_options(&user.flock);
+    let placeholders: Vec<&str> = ["SECONDS", "CODE"].into_iter().filter(|word| options.contains(word)).collect();
+    let values = if placeholders.is_empty() {
+        String::new()
     } else {
-        ("", "")
+        format!(". Take {} from flock", placeholders.join(" and "))
+    };
+    // Each lock stands at its own flock. Lines that take two locks in opposite orders would deadlock.
+    let place = match user.outer_flocks {
+        0 => "before the word flock and any wrapper such as nice, but behind any `;`, `&&` or assignment".to_owned(),
+        outer => format!("directly before flock number {} of the nested ones", outer + 1),
     };
     let removal =
         if user.inner_locks.is_empty() { "" } else { ". If a `tenure run` behind flock has that name, remove it" };
     let name = shlex::try_quote(name).unwrap_or_default();
     format!(
         "line {other_line} uses the same flock file, but each machine has its own, so these jobs can overlap on different \
-         machines. Keep flock, and write `{} run {shared}{wait}{name} --` before the word flock and any wrapper such as \
-         nice, but behind any `;`, `&&` or assignment{time}{removal}{}",
+         machines. Keep flock, and write `{} run {options}{name} --` {place}{values}{removal}{}",
         full_path_of_tenure(),
         advice_to_keep_name(user.job)
     )
+}
+
+/// The options with which `tenure run` waits and fails as this flock does. Another exit code could make skipped work
+/// count as a success.
+fn same_options(flock: &Arguments<'_>) -> String {
+    let shared = if flock.is_shared { "-s " } else { "" };
+    let code = match flock.busy_code {
+        None => "1",
+        Some(code) if code.parse::<u8>().is_ok() => code,
+        Some(_) => "CODE",
+    };
+    if flock.does_not_wait {
+        format!("{shared}-n -E {code} ")
+    } else if flock.has_timeout {
+        format!("{shared}-w SECONDS -E {code} ")
+    } else {
+        shared.to_owned()
+    }
 }
 
 /// The PATH of a job need not lead to tenure.

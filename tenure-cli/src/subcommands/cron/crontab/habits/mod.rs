@@ -8,6 +8,7 @@
 mod background;
 mod conditions;
 mod flock;
+mod inner_store;
 mod machines;
 mod words;
 
@@ -31,10 +32,11 @@ impl Line<'_> {
     }
 }
 
-/// The warnings for these jobs, in the order of their lines.
-pub(super) fn warnings(jobs: &[Job]) -> Vec<Warning> {
+/// The warnings for these jobs, in the order of their lines. `store_option` is the value of `--store`.
+pub(super) fn warnings(jobs: &[Job], store_option: Option<&str>) -> Vec<Warning> {
     let lines: Vec<Line<'_>> = jobs.iter().map(|job| Line { job, scripts: words::scripts(&job.command) }).collect();
     let mut warnings = flock::shared_files(&lines);
+    warnings.extend(inner_store::hidden_configuration(&lines, store_option));
     for line in &lines {
         for text in check(line) {
             warnings.push(Warning { line: line.job.line, text });
@@ -50,11 +52,14 @@ fn check(line: &Line<'_>) -> Vec<String> {
         return vec![warning];
     }
 
+    // A dispatcher's cure ends the line with `&`. Its exit code then no longer counts, and nothing may follow.
+    let dispatcher = background::dispatcher(line.job);
+    let exit_code_counts = dispatcher.is_none();
     let warnings = [
         background::ampersand_redirect(line),
-        background::dispatcher(line.job),
-        conditions::test_of_date(line),
-        conditions::final_filter(line),
+        dispatcher,
+        conditions::test_of_date(line).filter(|_| exit_code_counts),
+        conditions::final_filter(line).filter(|_| exit_code_counts),
         machines::release_folder(line),
         no_break_space(line.job),
         inherited_late(line.job),
