@@ -37,7 +37,7 @@ pub use kubernetes::{Account, KubectlProxy, Kubernetes, Scheduler, kubernetes_bi
 pub use link::{Carried, Link};
 pub use patience::patient;
 pub use ports::free_port;
-pub use postgres::{PgBouncer, Postgres, Standby, postgres_bin, watch};
+pub use postgres::{PgBouncer, Pgpool, Postgres, Standby, postgres_bin, watch};
 pub use redis::{Full, Redis, redis_server};
 pub use redis_proxy::{Handling, RedisProxy};
 pub use sentinel::{Sentinel, SentinelGroup};

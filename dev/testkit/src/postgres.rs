@@ -19,11 +19,13 @@ use self::program::{copy, folder, program, template};
 use crate::{Clock, TIMEOUT, eventually, free_port};
 
 mod bouncer;
+mod pgpool;
 mod program;
 mod replica;
 mod standby;
 
 pub use bouncer::PgBouncer;
+pub use pgpool::Pgpool;
 pub(crate) use program::give;
 pub use program::postgres_bin;
 pub use standby::Standby;

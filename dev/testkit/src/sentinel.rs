@@ -54,22 +54,27 @@ impl SentinelGroup {
     /// The Sentinels take a server for dead after ten seconds of silence. One second is enough once the test has paused or killed
     /// a member, or has called [`master_after`](Self::master_after).
     pub fn start() -> Self {
-        Self::start_as(None, None)
+        Self::start_with_replicas(2)
+    }
+
+    /// The same with another number of replicas than two.
+    pub fn start_with_replicas(count: usize) -> Self {
+        Self::start_as(count, None, None)
     }
 
     /// The same, with a link before the first node: replicas and Sentinels know it by that alone.
     pub fn start_behind_link() -> Self {
         let master = Redis::start_member(&DISKLESS);
         let link = Link::to(master.port());
-        Self::start_as(Some((master, link)), None)
+        Self::start_as(2, Some((master, link)), None)
     }
 
     /// The same, where everyone speaks TLS to everyone; for commands of a test's own there are ports without.
     pub fn start_with_tls() -> Self {
-        Self::start_as(None, Some(Certificates::new()))
+        Self::start_as(2, None, Some(Certificates::new()))
     }
 
-    fn start_as(behind: Option<(Redis, Link)>, tls: Option<Certificates>) -> Self {
+    fn start_as(count: usize, behind: Option<(Redis, Link)>, tls: Option<Certificates>) -> Self {
         let start = |further: &[&str]| {
             let port = tls.as_ref().map(|_| free_port());
             let secure = tls.as_ref().zip(port).map(|(tls, port)| tls.options(port)).unwrap_or_default();
@@ -85,8 +90,8 @@ impl SentinelGroup {
             None => (start(&[]), None),
         };
         let port = master.1.to_string();
-        let replicas = [(); 2].map(|()| start(&["--replicaof", "127.0.0.1", &port]));
-        master.0.wait_for_replicas(2);
+        let replicas: Vec<_> = (0..count).map(|_| start(&["--replicaof", "127.0.0.1", &port])).collect();
+        master.0.wait_for_replicas(count);
         let (nodes, known_as): (Vec<_>, Vec<_>) = [master].into_iter().chain(replicas).unzip();
         let sentinels = (0..3).map(|_| Sentinel::start(known_as[0], tls.as_ref())).collect();
         let mut group = Self { nodes, sentinels, known_as, tls, link };
@@ -98,8 +103,8 @@ impl SentinelGroup {
                 let known = sentinel.command(&["SENTINEL", "MASTER", MASTER]);
                 let replicas = sentinel.command(&["SENTINEL", "REPLICAS", MASTER]);
                 field(&known, "num-other-sentinels") == Some("2")
-                    && field(&known, "num-slaves") == Some("2")
-                    && replicas.matches("master-link-status\r\n$2\r\nok").count() == 2
+                    && field(&known, "num-slaves") == Some(&count.to_string())
+                    && replicas.matches("master-link-status\r\n$2\r\nok").count() == count
             });
         }
         group

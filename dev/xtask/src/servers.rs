@@ -45,6 +45,14 @@ const SERVERS: &[Server] = &[
         service: "pgbouncer",
     },
     Server {
+        program: "/usr/sbin/pgpool",
+        version: &["--version"],
+        variable: "",
+        oldest: (4, 2),
+        package: "pgpool2",
+        service: "pgpool2",
+    },
+    Server {
         program: "etcd",
         version: &["--version"],
         variable: "",

@@ -238,7 +238,9 @@ impl Coordinator {
                 let Some(location) = record.participants.get(name) else { return Ok(()) };
                 let Some(decision) = record.decision else { return Ok(()) };
                 let told = self.tell_decision(name, location, &record, decision).await;
-                if let Err(error) = told {
+                if let Err(error) = told
+                    && !self.was_settled_meanwhile(participant, &branch).await
+                {
                     recovered.away.push((name.to_owned(), error));
                 }
             }
@@ -249,6 +251,13 @@ impl Coordinator {
             }
         }
         Ok(())
+    }
+
+    /// Whether a second list no longer shows the share as staged. The program may have settled and forgotten it since the
+    /// first list, and a participant cannot always tell that from lost work.
+    async fn was_settled_meanwhile(&self, participant: &dyn Participant, branch: &Branch) -> bool {
+        let Ok(shares) = with_call_timeout(&self.env, participant.list(Some(&branch.lock))).await else { return false };
+        !shares.iter().any(|share| share.branch.id == branch.id && share.state == ShareState::Staged)
     }
 
     /// Returns the final outcome of a transaction, and settles it if necessary. If it is not decided yet, this rolls it

@@ -2,7 +2,7 @@
 
 use tenure::Fence;
 use tenure_transactions::journal::{Journal, Keep, PostgresJournal};
-use tenure_transactions::participant::{Branch, Participant, PostgresParticipant, SqlWork, Statement};
+use tenure_transactions::participant::{Ack, Branch, Participant, PostgresParticipant, SqlWork, Statement};
 
 /// A server with all tables in the schema `shop`, and the URL of a user who may use them.
 fn server_and_url() -> (testkit::Postgres, String) {
@@ -65,4 +65,19 @@ async fn the_advice_for_a_journal_that_cannot_be_written_names_the_cure() {
         server.psql(cure);
         write().await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn only_a_user_with_row_level_security_needs_the_catalog_of_policies() {
+    let (server, url) = server_and_url();
+    server.psql("REVOKE SELECT ON pg_catalog.pg_policy FROM PUBLIC");
+    let participant = PostgresParticipant::connect("shop", &url).await.unwrap();
+    let branch = Branch { id: "1".repeat(32).parse().unwrap(), lock: "order".into(), fence: Fence::new(1) };
+    assert_eq!(participant.rollback(&branch).await.unwrap(), Ack::Done);
+    let journal = PostgresJournal::connect(&url).await.unwrap();
+    assert!(!journal.forget("absent", 1).await.unwrap());
+
+    server.psql("ALTER TABLE shop.tenure_journal ENABLE ROW LEVEL SECURITY");
+    let error = journal.forget("absent", 1).await.unwrap_err();
+    assert!(error.to_string().contains("pg_policy"), "{error}");
 }

@@ -128,3 +128,42 @@ async fn the_role_and_search_path_of_a_poolers_other_client_are_ignored() {
     let journal = PostgresJournal::connect(&url).await.unwrap();
     journal.write("ours", None, b"", Keep::UntilForgotten).await.unwrap();
 }
+
+#[tokio::test]
+#[ignore = "ci"]
+async fn a_read_that_pgpool_sends_to_a_standby_never_uses_the_wrong_schema_or_role() {
+    const CURE: &str = "app_name_redirect_preference_list = 'tenure:primary'";
+    let primary = testkit::Postgres::start();
+    let tables = [PostgresJournal::MIGRATION, PostgresParticipant::MIGRATION].concat();
+    primary.psql(&format!("{tables} CREATE ROLE acme SUPERUSER; CREATE SCHEMA acme; SET search_path = acme; {tables}"));
+    primary.psql("INSERT INTO acme.tenure_journal (id, version, value) VALUES ('ours', 1, '')");
+    let mut standby = testkit::Postgres::start();
+    standby.follow(&primary);
+
+    let schema = async |url: &str| {
+        let site = PostgresParticipant::connect("shop", url).await?.site().await?;
+        Ok::<_, tenure::Error>(site.schemas.unwrap().remove(0))
+    };
+    let entries = async |url: &str| PostgresJournal::connect(url).await?.list().await;
+    for setting in ["", CURE] {
+        let pgpool = testkit::Pgpool::start(&primary, &standby, setting);
+        let plain = testkit::patient(pgpool.url());
+        assert_eq!(schema(&plain).await.unwrap(), "public");
+        assert!(entries(&plain).await.unwrap().is_empty());
+
+        // Whether Pgpool-II balances these reads depends on its version.
+        let check_refusal =
+            |error: tenure::Error| assert!(setting.is_empty() && error.to_string().contains(CURE), "{error}");
+        for option in ["&schema=acme", "&schema=acme&pgbouncer=true", "&options=-crole%3Dacme"] {
+            let url = plain.clone() + option;
+            match schema(&url).await {
+                Ok(schema) => assert_eq!(schema, "acme", "{option}"),
+                Err(error) => check_refusal(error),
+            }
+            match entries(&url).await {
+                Ok(entries) => assert_eq!(entries.len(), 1, "{option}"),
+                Err(error) => check_refusal(error),
+            }
+        }
+    }
+}

@@ -4,7 +4,7 @@
 #![allow(missing_docs, reason = "a test")]
 #![allow(clippy::disallowed_methods, reason = "tests have their time from tokio")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -23,11 +23,19 @@ struct Shelf {
     deaf: Arc<Mutex<Option<ErrorKind>>>,
     shares: Arc<Mutex<BTreeMap<TransactionId, Share>>>,
     fence: Arc<Mutex<Fence>>,
+    /// The next lists get these answers, whatever the shelf has.
+    lists: Arc<Mutex<VecDeque<Result<Vec<Share>>>>>,
 }
 
 impl Shelf {
     fn at(place: &'static str) -> Self {
-        Self { place, deaf: Arc::default(), shares: Arc::default(), fence: Arc::new(Mutex::new(Fence::NONE)) }
+        Self {
+            place,
+            deaf: Arc::default(),
+            shares: Arc::default(),
+            fence: Arc::new(Mutex::new(Fence::NONE)),
+            lists: Arc::default(),
+        }
     }
 
     fn state(&self, id: TransactionId) -> Option<ShareState> {
@@ -93,6 +101,9 @@ impl Participant for Shelf {
     }
 
     async fn list(&self, lock: Option<&str>) -> Result<Vec<Share>> {
+        if let Some(answer) = self.lists.lock().unwrap().pop_front() {
+            return answer;
+        }
         let shares = self.shares.lock().unwrap();
         Ok(shares.values().filter(|share| lock.is_none_or(|lock| share.branch.lock == lock)).cloned().collect())
     }
@@ -169,6 +180,24 @@ async fn recovery_skips_what_somebody_else_settles_meanwhile() {
     // The staged transaction is an orphan now: it may belong to another journal.
     assert!(recovered.outcomes.is_empty() && recovered.orphans.len() == 1, "{recovered:?}");
     assert_eq!(shelf.state(id), Some(ShareState::Staged));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_repetition_is_no_alarm_only_if_a_second_list_shows_the_share_settled() {
+    let shelf = Shelf::at("here");
+    let (_locks, lock) = lock("order").await;
+    let coordinator = coordinator(&MemoryJournal::new(), &shelf).await;
+    leave(&coordinator, &shelf, &lock.lock().await.unwrap()).await;
+    let staged = shelf.list(None).await.unwrap();
+    assert!(recover(&coordinator, &lock).await.is_complete());
+
+    *shelf.deaf.lock().unwrap() = Some(ErrorKind::Denied);
+    let committed = vec![Share { state: ShareState::Committed, ..staged[0].clone() }];
+    let down = Error::new(ErrorKind::Unavailable, "down");
+    for (second_list, alarms) in [(Ok(Vec::new()), 0), (Ok(committed), 0), (Ok(staged.clone()), 1), (Err(down), 1)] {
+        *shelf.lists.lock().unwrap() = [Ok(staged.clone()), second_list.clone()].into();
+        assert_eq!(recover(&coordinator, &lock).await.away.len(), alarms, "{second_list:?}");
+    }
 }
 
 /// Recovers as the next holder.

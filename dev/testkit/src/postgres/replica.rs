@@ -7,15 +7,20 @@ use crate::eventually;
 impl Postgres {
     /// Replaces its data by a copy of the primary's, and waits until each commit there depends on this server.
     pub fn follow(&mut self, primary: &Self) {
+        self.follow_asynchronously(primary);
+        primary.wait_for_standbys("*");
+        // Once the standby has confirmed a commit, it also has all earlier ones.
+        primary.psql("SELECT pg_logical_emit_message(true, 'testkit', '')");
+    }
+
+    /// The same, but no commit waits for it.
+    pub fn follow_asynchronously(&mut self, primary: &Self) {
         self.kill();
         std::fs::remove_dir_all(self.dir().join("data")).expect("it has data");
         let mut copy = program("pg_basebackup", self.dir());
         copy.args(["-D", "data", "--write-recovery-conf", "--checkpoint=fast", "--no-sync", "-d", &primary.url()]);
         assert!(copy.status().is_ok_and(|status| status.success()), "pg_basebackup has failed");
         self.restart();
-        primary.wait_for_standbys("*");
-        // Once the standby has confirmed a commit, it also has all earlier ones.
-        primary.psql("SELECT pg_logical_emit_message(true, 'testkit', '')");
     }
 
     /// Makes a standby a primary that waits for no standby.

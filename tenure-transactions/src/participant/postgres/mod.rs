@@ -518,7 +518,7 @@ impl Participant for PostgresParticipant {
         );
         let rows = self.server.read(&list, &[(&self.name, Type::TEXT), (&lock, Type::TEXT)]).await?;
         if rows[0].get("has_row_security") {
-            self.server.require_rows("tenure_share", &["SELECT"]).await?;
+            self.server.require_policies("tenure_share", &["SELECT"]).await?;
         }
 
         let mut shares = Vec::new();

@@ -14,6 +14,8 @@ use super::PostgresParticipant;
 use super::search_path::SearchPath;
 use crate::participant::{Branch, Site, Statement};
 
+const TABLES: &str = "('tenure_share', 'tenure_share_fence')";
+
 /// What is known about the search path of a prepare.
 #[derive(Clone, Copy)]
 pub(super) enum Origin<'a> {
@@ -80,19 +82,20 @@ enum Evidence {
 }
 
 impl ShareTable {
-    /// The statement that returns a row for each such table in the database.
-    pub(super) fn query() -> String {
-        let row_security =
-            RowSecurity::json_where("schema_id = n.oid AND table_name IN ('tenure_share', 'tenure_share_fence')");
+    /// The statement that returns a row for each such table in the database. `row_security` is an SQL expression with
+    /// the JSON of a [`RowSecurity`].
+    fn query(row_security: &str) -> String {
         format!(
             "SELECT nspname::text, pg_table_is_visible(c.oid),
                 has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT'),
-                nspname = ANY (current_schemas(false)), row_security_active(c.oid), {row_security}
+                nspname = ANY (current_schemas(false)), row_security_active(c.oid), {row_security},
+                EXISTS (SELECT FROM pg_class ours WHERE ours.relnamespace = n.oid
+                    AND ours.relname IN {TABLES} AND row_security_active(ours.oid)) AS needs_policies
             FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relname = 'tenure_share' ORDER BY 1"
         )
     }
 
-    pub(super) fn of_row(row: &Row) -> Result<Self> {
+    fn of_row(row: &Row) -> Result<Self> {
         Ok(Self {
             schema: row.get(0),
             is_ours: row.get(1),
@@ -215,7 +218,13 @@ impl PostgresParticipant {
     }
 
     pub(super) async fn share_tables(&self, tx: &Transaction<'_>) -> Result<Vec<ShareTable>> {
-        let rows = tx.query_typed(&ShareTable::query(), &[]).await.map_err(|error| self.server.explain(error))?;
+        let explain = |error| self.server.explain(error);
+        // A user without row-level security needs no right to `pg_policy`.
+        let mut rows = tx.query_typed(&ShareTable::query("'[]'::text"), &[]).await.map_err(explain)?;
+        if rows.iter().any(|row| row.get("needs_policies")) {
+            let row_security = RowSecurity::json_where(&format!("schema_id = n.oid AND table_name IN {TABLES}"));
+            rows = tx.query_typed(&ShareTable::query(&row_security), &[]).await.map_err(explain)?;
+        }
         rows.iter().map(ShareTable::of_row).collect()
     }
 

@@ -9,7 +9,7 @@ use tenure::{Fence, Result};
 use tokio_postgres::Transaction;
 
 use super::PostgresParticipant;
-use super::schema::{Origin, ShareTable};
+use super::schema::Origin;
 use super::search_path::SearchPath;
 use crate::decision::Decision;
 use crate::participant::{Ack, Branch, Participant, Share, Site, Vote};
@@ -71,8 +71,8 @@ impl PostgresTenants {
     /// comes with the only ids that count there.
     async fn listed_tenants(&self) -> Result<Vec<(PostgresParticipant, Option<&BTreeSet<TransactionId>>)>> {
         let Tenants::OfRecords { paths, ids } = &self.tenants else { return Ok(vec![(self.base.clone(), None)]) };
-        let rows = self.base.server.read(&ShareTable::query(), &[]).await?;
-        let tables = rows.iter().map(ShareTable::of_row).collect::<Result<Vec<_>>>()?;
+        let base = &self.base;
+        let tables = base.server.transact(async |tx| base.share_tables(tx).await.map(End::RollBack)).await?;
         let default_table = tables.iter().find(|table| table.is_ours);
 
         let mut schemas = BTreeSet::new();

@@ -36,8 +36,15 @@ const SETTINGS: [&str; 4] = [
 
 /// Marks the transaction in which a single statement has the local settings.
 const MARK: &str = "SET LOCAL tenure.has_settings = true";
-/// Raises an error in any transaction without the [`MARK`], because the setting is unknown or empty there.
-const IS_MARKED: &str = "pg_catalog.current_setting('tenure.has_settings')::boolean";
+/// Raises an error in any transaction without the [`MARK`], where the setting is unknown or empty. The failed cast puts
+/// the setting's name into that error.
+const IS_MARKED: &str =
+    "coalesce(nullif(pg_catalog.current_setting('tenure.has_settings', true), ''), 'tenure.has_settings')::boolean";
+
+/// Makes a statement fail without the [`MARK`], even if it finds no row.
+fn requiring_mark(statement: &str) -> String {
+    format!("WITH result AS ({statement}) SELECT * FROM result WHERE {IS_MARKED}")
+}
 
 /// The parameters of a statement. With their types, the statement needs no name, and so passes a pooler.
 pub type Params<'a> = [(&'a (dyn ToSql + Sync), Type)];
@@ -123,6 +130,17 @@ impl PostgresServer {
     ///
     /// It only reads.
     pub async fn require_rows(&self, table: &str, commands: &[&str]) -> Result<()> {
+        // A user without row-level security needs no right to `pg_policy`.
+        let applies = format!("SELECT row_security_active(to_regclass({})) IS TRUE", literal(table));
+        if self.check(&applies).await?.get(0) { self.require_policies(table, commands).await } else { Ok(()) }
+    }
+
+    /// The same if row-level security is known to apply.
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn require_policies(&self, table: &str, commands: &[&str]) -> Result<()> {
         let row = self.check(&RowSecurity::query(&[table])).await?;
         RowSecurity::parse(row.get(0))?.require(commands, self.location())
     }
@@ -276,7 +294,7 @@ impl PostgresServer {
         Ok(value)
     }
 
-    /// Runs one statement that changes nothing, in one round trip.
+    /// Runs one statement that changes nothing, in one round trip. The statement must be valid inside a `WITH`.
     ///
     /// # Cancel safety
     ///
@@ -286,7 +304,12 @@ impl PostgresServer {
     }
 
     async fn read_on(&self, lent: Lent, statement: &str, params: &Params<'_>) -> Result<Vec<Row>> {
-        let rows = self.send(&lent.session.client, statement, params).await.map_err(|error| self.explain(error))?;
+        // Pgpool-II sends the settings to the primary, and perhaps the read to a standby.
+        let UrlSettings { search_path, role } = &self.pool.connector.options.settings;
+        let relies_on_settings = !self.local_settings.is_empty() && (search_path.is_some() || role.is_some());
+        let statement = if relies_on_settings { requiring_mark(statement) } else { statement.to_owned() };
+
+        let rows = self.send(&lent.session.client, &statement, params).await.map_err(|error| self.explain(error))?;
         lent.give_back();
         Ok(rows)
     }
@@ -322,11 +345,7 @@ impl PostgresServer {
     pub async fn write(&self, statement: &str, params: &Params<'_>) -> Result<Vec<Row>> {
         // If the `BEGIN` itself is refused, the statement runs with the role and the search path of the session, which
         // may be another tenant's. It has to fail then.
-        let statement = if self.local_settings.is_empty() {
-            statement.to_owned()
-        } else {
-            format!("WITH result AS ({statement}) SELECT * FROM result WHERE {IS_MARKED}")
-        };
+        let statement = if self.local_settings.is_empty() { statement.to_owned() } else { requiring_mark(statement) };
         self.write_with(async |client| self.send(client, &statement, params).await).await
     }
 

@@ -80,9 +80,24 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
             ErrorKind::Missing,
             "has no locks where this transaction looks. Begin it in the locks' database, with their schema in its search_path",
         ),
+        sqlstate::INVALID_TEXT if text.contains("tenure.has_settings") => (
+            ErrorKind::Unsupported,
+            "ran a statement without the URL's schema or role, as Pgpool-II does if it sends reads to a standby. In \
+             pgpool.conf, set app_name_redirect_preference_list = 'tenure:primary', with your application_name if you \
+             have changed it. Or connect to the primary",
+        ),
+        // The migration's own advice lacks this warning. Its SQL stays as it is, because migration tools keep a checksum.
+        sqlstate::NOT_IN_PREREQUISITE_STATE if text.contains("migrate --repair") => (
+            ErrorKind::Unavailable,
+            "cannot migrate now. Repeating a restore deletes all rows written since the dump, also the application's, \
+             so repair instead if it has written any",
+        ),
         sqlstate::MISSING_KEY => (
             ErrorKind::Unavailable,
-            "has a table of tenure without its primary key. If a restore is running, wait for its end. If one has failed, repeat it. Only if you cannot, run `tenure migrate --repair` as the owner of the tables. For a journal or a participant, add the key that `tenure tx migration` shows instead",
+            "has a table of tenure without its primary key. If a restore is running, wait for its end. \
+             Repeating a failed one deletes all rows written since the dump, also the application's. If it has written none, repeat the restore. \
+             Otherwise run `tenure migrate --repair` as the owner of the tables, which brings back no rows. \
+             For a journal or a participant, add the key that `tenure tx migration` shows instead",
         ),
         sqlstate::UNDEFINED_TABLE | sqlstate::UNDEFINED_FUNCTION | sqlstate::UNDEFINED_OBJECT => (
             ErrorKind::Missing,
@@ -118,9 +133,10 @@ pub(super) fn refused(location: &str, code: &str, text: &str) -> Error {
             (ErrorKind::Unavailable, "has ended the session, because a transaction took too long: try again")
         }
         // As with a full disk, writes fail until the server has made room. The other limits with this code are lasting.
-        sqlstate::LIMIT_EXCEEDED if text.contains("wraparound") || text.contains("NOTIFY") => {
-            (ErrorKind::Unavailable, "refuses writes for now. End its oldest transactions, and see its log")
-        }
+        sqlstate::LIMIT_EXCEEDED if text.contains("wraparound") || text.contains("NOTIFY") => (
+            ErrorKind::Unavailable,
+            "refuses writes for now. See its log. Its oldest transactions must end, and lose their work if you terminate them",
+        ),
         sqlstate::READ_ONLY_TRANSACTION => {
             (ErrorKind::Unavailable, "accepts no writes: it is a replica, or the transaction is read-only")
         }
@@ -171,8 +187,7 @@ fn advice_on_rights(text: &str) -> &'static str {
 }
 
 pub(super) fn damaged(key: &Key) -> Error {
-    let what =
-        "its row in the table tenure_lock is damaged, or of another version. Use another name, or delete the row";
+    let what = "its row in the table tenure_lock is damaged, or of another version. Delete the row when nobody works under the lock";
     Error::new(ErrorKind::Corrupt, format!("lock {key:?}: {what}"))
 }
 

@@ -96,7 +96,9 @@ pub(super) fn find_again(location: &str, rows: &[String], named: &[String], our_
     let what = format!("a new table for locks in the schema {:?} hides the one in {our_schema:?}", chosen.schema);
     Err(Error::new(
         ErrorKind::Mismatch,
-        format!("{location}: {what}. Drop it with its functions, or restart all clients"),
+        format!(
+            "{location}: {what}. Stop all clients. Then name one schema with ?schema=, or drop the new table with its functions if nobody uses it"
+        ),
     ))
 }
 
@@ -154,7 +156,8 @@ fn error_for_table_out_of_sight(location: &str, table: &LockTable) -> Error {
 fn error_for_two_tables(location: &str, table: &LockTable, hidden: &LockTable) -> Error {
     let what = format!(
         "has two tables for locks: this user would take the one in the schema {:?}, and others the one in {:?}. They would \
-         not exclude each other. Drop one with its functions, or name one with ?schema=",
+         not exclude each other. Stop all clients. Then name one with ?schema=, or drop the other with its functions if nobody uses it. The jobs' \
+         state does not move",
         table.schema, hidden.schema
     );
     Error::new(ErrorKind::Mismatch, format!("{location} {what}"))

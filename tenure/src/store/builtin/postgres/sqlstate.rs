@@ -2,6 +2,7 @@
 //! on as text.
 
 pub(super) const PROTOCOL_VIOLATION: &str = "08P01";
+pub(super) const INVALID_TEXT: &str = "22P02";
 pub(super) const READ_ONLY_TRANSACTION: &str = "25006";
 pub(super) const IDLE_IN_TRANSACTION_TIMEOUT: &str = "25P03";
 pub(super) const TRANSACTION_TIMEOUT: &str = "25P04";

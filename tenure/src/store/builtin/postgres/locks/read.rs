@@ -171,7 +171,9 @@ impl Verifier {
             "a verified transaction that is prepared; find it in pg_prepared_xacts, and commit it or roll it back"
                 .to_owned()
         } else {
-            format!("a verified transaction of Postgres backend {pid}; end it with SELECT pg_terminate_backend({pid})")
+            format!(
+                "a verified transaction of Postgres backend {pid}; to undo its work, end it with SELECT pg_terminate_backend({pid})"
+            )
         }
     }
 }
