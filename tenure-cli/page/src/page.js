@@ -147,7 +147,7 @@ main.addEventListener("click", ({ target }) => {
     // The handle names the holder of this moment. If the lock passes on while the dialog is open, the server breaks nothing.
     confirmChange(action, `This takes the lock “${name}” away from ${who}.`, { lock: name, handle });
   } else if (action === "trigger") {
-    confirmChange(action, `This runs “${name}” once, in addition to its schedule.`, { job: name });
+    confirmChange(action, `This runs “${name}” once now. It can use up an attempt that is waiting.`, { job: name });
   } else if (action === "retry") {
     const effect = `This allows the latest slot of “${name}” one more attempt, or ends the delay before a planned one.`;
     confirmChange(action, `${effect} ${slot}`, { job: name, after: fence });

@@ -39,7 +39,7 @@ impl Loaded {
         let Some(bytes) = &self.value else { return Ok(Record::default()) };
         Record::from_bytes(bytes).ok_or_else(|| {
             let message =
-                format!("lock {key:?}: its record is damaged, or of another version. Let it expire, or delete it");
+                format!("lock {key:?}: its record is damaged, or of another version. Let it expire, or delete it when nobody holds it");
             Error::new(ErrorKind::Corrupt, message)
         })
     }

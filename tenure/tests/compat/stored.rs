@@ -1,4 +1,4 @@
-//! What the releases stored opens today: a lease with its ticket, two readers, and the permits of a semaphore. From 0.1.1
+//! The releases' stored data opens today: a lease with its ticket, two readers, and the permits of a semaphore. From 0.1.1
 //! on, the fixtures also have a crowd of readers and a job. From 0.1.2 on, that job has a history and is paused.
 //! From 0.1.3 on, they have the jobs of `stored_jobs.rs`, and there is one for Kubernetes. From 0.1.4 on, a mark says
 //! which alerts were reported.

@@ -1,4 +1,5 @@
-//! A machine that has failed lets the others go first, but that costs a lone machine no attempt.
+//! A machine that has failed lets the others go first, but that costs a lone machine no attempt, unless its attempts get
+//! much slower.
 
 use std::time::Duration;
 
@@ -24,6 +25,8 @@ struct Case {
     delay: Option<Duration>,
     /// The usual duration of the work.
     work: Duration,
+    /// The time that the third attempt takes in addition.
+    stall: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -38,11 +41,12 @@ const fn millis(count: u64) -> Duration {
 
 impl Case {
     fn new(caller: Caller, attempts: u32, delay: Option<Duration>) -> Self {
-        Self { caller, period: 600, attempts, late: None, delay, work: Duration::ZERO }
+        Self { caller, period: 600, attempts, late: None, delay, work: Duration::ZERO, stall: Duration::ZERO }
     }
 
     fn work_of(&self, attempt: u32) -> Duration {
-        self.work * [13, 10, 7][attempt as usize % 3] / 10
+        let stall = if attempt == 3 { self.stall } else { Duration::ZERO };
+        self.work * [13, 10, 7][attempt as usize % 3] / 10 + stall
     }
 
     /// Starts a machine whose attempts all fail, and whose requests take `latency`.
@@ -194,7 +198,7 @@ fn a_machine_far_from_the_store_gets_an_attempt_beside_a_near_one_that_always_fa
 
 #[test]
 #[ignore = "ci, weight 4: it needs much CPU time"]
-fn a_lone_machine_gets_every_attempt_that_it_gets_in_0_1_7() {
+fn a_lone_machine_gets_the_attempts_of_0_1_7_if_none_takes_twice_as_long_as_another() {
     seeds(300, async |seed| {
         let world = World::new(seed);
         let one_of = |values: &[u64]| values[world.below(values.len())];
@@ -211,6 +215,7 @@ fn a_lone_machine_gets_every_attempt_that_it_gets_in_0_1_7() {
             late,
             delay: sometimes(up_to(usable / one_of(&[2, 5, 20, 1_000]) as u32)),
             work: up_to(usable / one_of(&[3, 10, 50, 1_000]) as u32),
+            stall: Duration::ZERO,
         };
         let latency = millis(one_of(&[1, 1, 1, 20, 100]));
 
@@ -219,4 +224,13 @@ fn a_lone_machine_gets_every_attempt_that_it_gets_in_0_1_7() {
         let expected = case.attempts_in_0_1_7(20 * latency);
         assert!(attempts >= expected, "{attempts} attempts instead of {expected}: {case:?}, {latency:?}");
     });
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lone_machine_can_lose_an_attempt_of_0_1_7_if_a_later_one_is_much_slower() {
+    for caller in [Caller::Program, Caller::Cron] {
+        let case = Case { late: Some(secs(60)), stall: millis(13_700), ..Case::new(caller, 4, Some(secs(15))) };
+        let attempts = first_slot_alone(case, &World::new(1), millis(1)).await.len();
+        assert_eq!((attempts, case.attempts_in_0_1_7(millis(20))), (3, 4), "{caller:?}");
+    }
 }

@@ -180,3 +180,11 @@ async fn on_kubernetes_the_question_for_the_namespace_is_rare_and_may_fail() -> 
     }
     Ok(())
 }
+
+#[tokio::test]
+#[ignore = "kubernetes"]
+async fn on_kubernetes_an_expired_page_is_not_blamed_on_the_address() {
+    let gone = "HTTP/1.0 410 Gone\r\n\r\n{\"kind\": \"Status\", \"reason\": \"Expired\"}";
+    let (client, _gateway) = behind("/leases?", |_| gone.to_owned()).await;
+    assert_fails(client.list().await, ErrorKind::Unsupported, "list again");
+}

@@ -8,8 +8,9 @@ use tenure::{Error, ErrorKind, Result};
 use super::Difference;
 
 const MIGRATE: &str = "run `tenure migrate` as the owner of the tables, unless a restore is still running";
-const REPAIR: &str = "let the restore end, or repeat it with --clean. Only if you cannot, run `tenure migrate --repair` as the owner of \
-                      the tables, which brings back no rows";
+const REPAIR: &str = "let a running restore end. Repeating a failed one with --clean deletes all rows written since the dump, also \
+                      the application's. If it has written none, repeat the restore. Otherwise run `tenure migrate --repair` as the owner \
+                      of the tables, which brings back no rows";
 
 /// The variables and aliases that our SQL functions use in statements on `tenure_lock`. A column of the same name makes
 /// those statements fail.
@@ -202,15 +203,16 @@ fn compare_positions(expected: &Table, found: &Table, fixes: &Fixes<'_>) -> Vec<
 
         let is_before_one_of_ours = our_positions.iter().any(|ours| position < *ours);
         let is_written_in_whole_rows = table == "tenure_request";
-        let change = if is_written_in_whole_rows || is_before_one_of_ours {
-            format!("DROP COLUMN {}", quoted(&column.name))
+        let fix = if is_written_in_whole_rows || is_before_one_of_ours {
+            let drop_column = fixes.alter_table(&format!("DROP COLUMN {}", quoted(&column.name)));
+            format!("if nobody needs that column or its values, {drop_column}")
         } else if column.needs_value {
-            format!("ALTER {} DROP NOT NULL", quoted(&column.name))
+            fixes.alter_table(&format!("ALTER {} DROP NOT NULL", quoted(&column.name)))
         } else {
             continue;
         };
         let what = format!("the additional column {table}.{} keeps tenure from adding rows", column.name);
-        differences.push(Difference::new(what, fixes.alter_table(&change)));
+        differences.push(Difference::new(what, fix));
     }
     differences
 }

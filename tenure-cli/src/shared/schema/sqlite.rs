@@ -60,7 +60,9 @@ pub(crate) fn differences(path: &Path) -> tenure::Result<Vec<Difference>> {
         let fix = match fault.repair {
             Some(_) => "run `tenure migrate`, unless a restore is still running",
             // The only fault that we cannot repair is a table with other columns.
-            None => "stop all clients, drop the table with other columns, and run `tenure migrate`",
+            None => {
+                "stop all clients, drop the table with other columns if nobody needs its rows, and run `tenure migrate`"
+            }
         };
         differences.push(Difference::new(fault.found, fix));
     }

@@ -84,5 +84,11 @@ fn cannot_break(client: &Client, name: &str, held_by: &[String]) -> Failure {
         // holder in `still_held` already says how to end it.
         return Failure::new(STORE, still_held);
     }
-    Failure::new(STORE, format!("{still_held}, which uses another library: delete the lock's key in Redis"))
+    Failure::new(
+        STORE,
+        format!(
+            "{still_held}, which uses another library, unless the value is your application's data. Only if it is a lock, \
+         delete the lock's key in Redis"
+        ),
+    )
 }

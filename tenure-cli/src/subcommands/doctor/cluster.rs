@@ -70,9 +70,17 @@ fn check_slots(info: &str, findings: &mut Findings) {
         return;
     }
 
-    let why =
-        "Locks in the other slots cannot be taken or renewed; with cluster-require-full-coverage yes, no lock can.";
-    findings.error("slots", found, why, &["redis-cli --cluster check HOST:PORT    then: --cluster fix"]);
+    let why = "Locks in the other slots cannot be taken or renewed; with cluster-require-full-coverage yes, no lock can. \
+         `--cluster fix` can give those slots to other masters without their data, also your application's.";
+    findings.error(
+        "slots",
+        found,
+        why,
+        &[
+            "start the masters that are down",
+            "redis-cli --cluster check HOST:PORT    only if they are gone for good: --cluster fix",
+        ],
+    );
 }
 
 /// Which host the cluster announces to clients for a node: its setting `cluster-preferred-endpoint-type`.
@@ -154,7 +162,7 @@ fn check_nodes(seed: &Server, answer: &str, endpoint: Endpoint, findings: &mut F
     for node in down {
         let why =
             "If it is a master, its locks wait for a replica to take over. If it is a replica, it cannot take over.";
-        let fix = ["start it, or redis-cli --cluster del-node HOST:PORT ID"];
+        let fix = ["start it. If it is gone for good: redis-cli --cluster del-node HOST:PORT ID"];
         findings.warning("node", format!("{} is {}", node.endpoints, node.flags), why, &fix);
     }
 

@@ -25,6 +25,10 @@ pub(super) const NO_FIX: &[&str] = &[];
 
 pub(super) const CANNOT_OPEN: &str = "No lock can be taken while the store cannot be opened.";
 
+/// The danger of any fix that gives the locks another server, prefix or schema.
+pub(super) const IF_LOCKS_MOVE: &str = "If you move the locks, stop all clients first, or two of them can hold one lock. \
+                                        The state of jobs stays behind.";
+
 /// A line of a fix. Four spaces part the text that the user can copy from our remark about it.
 pub(super) fn with_remark(to_copy: &str, remark: &str) -> String {
     format!("{to_copy}    {remark}")

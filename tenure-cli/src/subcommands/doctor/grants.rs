@@ -96,6 +96,7 @@ pub(super) async fn check_exposure(server: &mut PostgresServer, findings: &mut F
     if is_public == "true" {
         fix.push(&from_public);
     }
-    let why = "If the API serves their schema, everybody with the project's public key can read or change them.";
+    let why = "If the API serves their schema, everybody with the project's public key can read or change them. \
+               The fix locks out any program of yours that uses these tables in such a role.";
     findings.warning("exposed", format!("the roles of Supabase's API have rights on {tables}"), why, &fix);
 }

@@ -84,7 +84,7 @@ fn warn_of_clusters(nodes: &[Node], findings: &mut Findings) {
     for node in nodes.iter().filter(|node| matches!(node.layout(), Layout::Cluster(_))) {
         let why = "A cluster cannot show that it has kept its data. So it has no vote for longest_ttl after each new \
                    connection of a client, even after `tenure quorum init`.";
-        let fix = ["use single servers as nodes, or one cluster as the whole store"];
+        let fix = ["use single servers as nodes, or stop all clients and use one cluster as the whole store"];
         findings.warning("cluster-node", format!("{} is a Redis Cluster", node.name()), why, &fix);
     }
 }
@@ -97,7 +97,9 @@ pub(super) async fn warn_if_in_quorum(session: &Session, server: &Server, findin
     let has_marker = matches!(answer.items(), [RedisValue::Text(_)]);
     if has_marker {
         let why = "A lock from this server alone does not exclude those who take the same lock from the quorum.";
-        let fix = ["name all nodes: redlock://HOST,HOST,HOST; or give these locks their own prefix: ?prefix=NAME"];
+        let fix = [
+            "stop all clients of this URL. Then name all nodes: redlock://HOST,HOST,HOST; or give these locks their own prefix: ?prefix=NAME",
+        ];
         findings.warning("quorum", "this server is a node of a quorum", why, &fix);
     }
 }

@@ -4,8 +4,8 @@ use tenure::Error;
 use tenure::internals::{RedisValue, Server, Session};
 
 use super::acl::is_denied;
-use super::finding::{Findings, Level};
-use super::names::{NamingConflicts, begins_like_lock};
+use super::finding::{Findings, IF_LOCKS_MOVE, Level};
+use super::names::{NamingConflicts, ask_each, begins_like_lock};
 use super::server::Skipped;
 use crate::shared::output::count;
 
@@ -66,6 +66,7 @@ pub(super) async fn check(
             let value_type = pair[1].text();
             tally.add(session, key, pttl, &value_type).await?;
         }
+        tally.sort_lasting_strings(session).await?;
 
         // `COUNT` is only a hint, so this sum is an estimate.
         scanned += page_size;
@@ -94,6 +95,8 @@ async fn ask_expiries_and_types(session: &Session, keys: &[String]) -> Result<Ve
 struct Tally {
     /// The number of locks that are in order.
     locks: usize,
+    /// The keys of strings that never expire, and whose values have not been read yet.
+    lasting_strings: Vec<String>,
     /// The keys of locks that never expire.
     without_expiry: Vec<String>,
     /// The keys whose values are of another program.
@@ -101,7 +104,7 @@ struct Tally {
 }
 
 impl Tally {
-    /// Counts the key as a lock, as a lock without an expiry, or as the value of another program.
+    /// Counts the key as a lock, as a string without an expiry, or as the value of another program.
     ///
     /// `pttl` and `value_type` are the server's answers to PTTL and TYPE for the key. If the value is a hash, this
     /// reads one field of it.
@@ -112,7 +115,7 @@ impl Tally {
         }
 
         match value_type {
-            "string" if matches!(pttl, RedisValue::Number(PTTL_NO_EXPIRY)) => self.without_expiry.push(key),
+            "string" if matches!(pttl, RedisValue::Number(PTTL_NO_EXPIRY)) => self.lasting_strings.push(key),
             "string" => self.locks += 1,
             // Earlier versions of tenure store some locks as a hash. Its field `h` shows whether a hash is such a lock.
             "hash" => {
@@ -128,9 +131,26 @@ impl Tally {
         Ok(())
     }
 
+    /// Tells our locks from other values by their beginning. Only ours may get the advice to expire them.
+    async fn sort_lasting_strings(&mut self, session: &Session) -> Result<(), Error> {
+        let keys = std::mem::take(&mut self.lasting_strings);
+        let heads = ask_each(session, keys.iter().map(|key| ["GETRANGE", key, "0", "63"]).collect()).await?;
+        for (key, mut head) in keys.into_iter().zip(heads) {
+            if is_denied(&head) {
+                head = session.ask(&["GET", &key]).await?;
+            }
+            if begins_like_lock(&head) {
+                self.without_expiry.push(key);
+            } else {
+                self.foreign.push(key);
+            }
+        }
+        Ok(())
+    }
+
     /// Adds the findings. `scope_remark` is empty if all keys were scanned, and otherwise says how many were.
     fn report(self, scope_remark: &str, prefix: &str, findings: &mut Findings) {
-        let Self { locks, without_expiry, foreign } = self;
+        let Self { locks, without_expiry, foreign, .. } = self;
         if without_expiry.is_empty() && foreign.is_empty() {
             findings.ok("keys", format!("{}, each with an expiry{scope_remark}", count(locks, "lock")));
         }
@@ -138,18 +158,21 @@ impl Tally {
         if !without_expiry.is_empty() {
             let number = count(without_expiry.len(), "lock");
             let found = format!("{number} without an expiry{scope_remark}: {}", first_few(&without_expiry));
-            let why =
-                "Locks always have an expiry, so another program has set or changed them. They stay taken for ever.";
-            let fix = ["redis-cli PEXPIRE KEY 86400000    one day, which is longer than anybody holds this lock"];
+            let why = "Their values are locks of tenure, so another program has removed the expiry. They stay taken for ever.";
+            let fix = ["redis-cli PEXPIRE KEY 604800000    only for the keys named here; 7 days is the longest ttl"];
             findings.error("expiry", found, why, &fix);
         }
 
         if !foreign.is_empty() {
             let found =
                 format!("{} of another program{scope_remark}: {}", count(foreign.len(), "value"), first_few(&foreign));
-            let why = "They have the keys of locks, so these locks cannot be taken. Their values are never changed.";
-            let fix = format!("remove them, or give all locks another prefix: ?prefix={prefix}-locks in every URL");
-            findings.warning("foreign", found, why, &[&fix]);
+            let why = format!(
+                "They have the keys of locks, so these locks cannot be taken. They may be your application's data, and \
+                 tenure never changes them. {IF_LOCKS_MOVE}"
+            );
+            let fix =
+                format!("stop all clients, and give the locks another prefix: ?prefix={prefix}-locks in every URL");
+            findings.warning("foreign", found, &why, &[&fix]);
         }
     }
 }

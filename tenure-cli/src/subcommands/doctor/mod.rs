@@ -2,7 +2,7 @@
 //!
 //! | file | checks |
 //! | --- | --- |
-//! | `server.rs`, `acl.rs`, `durability.rs`, `keys.rs`, `names.rs`, `clocks.rs`, `scripts.rs` | one Redis server |
+//! | `server.rs`, `acl.rs`, `durability.rs`, `replicas.rs`, `keys.rs`, `names.rs`, `clocks.rs`, `scripts.rs` | one Redis server |
 //! | `file.rs` | a SQLite file |
 //! | `postgres.rs` with `grants.rs`, `etcd.rs`, `kubernetes.rs` | a Postgres database, an etcd cluster, a Kubernetes namespace |
 //! | `group.rs`, `sentinel.rs`, `cluster.rs`, `announced.rs` | several servers as a whole |
@@ -25,6 +25,7 @@ mod keys;
 mod kubernetes;
 mod names;
 mod postgres;
+mod replicas;
 mod rows;
 mod scripts;
 mod sentinel;
@@ -40,7 +41,7 @@ use tenure::Error;
 use tenure::internals::{Layout, Node, Server, Session, sqlite_options};
 use tenure::store::Store;
 
-use self::finding::{CANNOT_OPEN, Finding, Findings, Level, NO_FIX, shell_words};
+use self::finding::{CANNOT_OPEN, Finding, Findings, IF_LOCKS_MOVE, Level, NO_FIX, shell_words};
 use self::server::{Facts, Role};
 use self::trial::Denial;
 use crate::shared::exit::{FOUND, Failure, Result, STORE};
@@ -104,9 +105,9 @@ impl<'a> Doctor<'a> {
             findings.ok("store", name);
             return;
         }
-        let why = "Its locks only exclude the processes of this user on this machine.";
+        let why = format!("Its locks only exclude the processes of this user on this machine. {IF_LOCKS_MOVE}");
         let fix = ["store = \"redis://HOST\"    in /etc/tenure/config.toml, for all users and for cron"];
-        findings.note("store", name, why, &fix);
+        findings.note("store", name, &why, &fix);
     }
 
     /// The URL of the `node`, or else of the whole store.

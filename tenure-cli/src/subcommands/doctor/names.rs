@@ -131,7 +131,7 @@ fn names_value_of(entry: &RedisValue) -> Option<String> {
     fields.items().first().map(RedisValue::text)
 }
 
-async fn ask_each(session: &Session, commands: Vec<[&str; 4]>) -> Result<Vec<RedisValue>, Error> {
+pub(super) async fn ask_each(session: &Session, commands: Vec<[&str; 4]>) -> Result<Vec<RedisValue>, Error> {
     let commands: Vec<&[&str]> = commands.iter().map(|words| &words[..]).collect();
     session.ask_many(&commands).await
 }

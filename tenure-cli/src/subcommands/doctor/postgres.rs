@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tenure::internals::{Cause, LockTables, PostgresServer, cause};
 use tenure::store::PostgresClient;
 
-use super::finding::{CANNOT_OPEN, Findings, Level, NO_FIX, with_remark};
+use super::finding::{CANNOT_OPEN, Findings, IF_LOCKS_MOVE, Level, NO_FIX, with_remark};
 use super::rows::rows_or_warning;
 use super::server::Role;
 use super::{clocks, grants};
@@ -87,8 +87,13 @@ async fn check_settings(server: &mut PostgresServer, findings: &mut Findings) {
                 }
             }
             ("transaction_read_only", "on") => {
-                let fix = ["connect to the primary, or set default_transaction_read_only = off"];
-                findings.error("role", "it accepts no writes", "Locks can be listed here, but not taken.", &fix);
+                let fix = [
+                    "connect to the primary",
+                    "only if no other server has replaced this one: default_transaction_read_only = off",
+                ];
+                let why = "Locks can be listed here, but not taken. An old primary may be read-only on purpose: writes to it \
+                           would be lost, also your application's.";
+                findings.error("role", "it accepts no writes", why, &fix);
             }
             ("fsync" | "full_page_writes", "off") => {
                 let why = "A crash of the machine may lose locks that are held, and damage the database.";
@@ -125,9 +130,13 @@ async fn check_lock_tables(server: &mut PostgresServer, findings: &mut Findings)
         let names: Vec<_> = others.iter().map(|other| &other.schema).take(10).collect();
         let found =
             format!("the locks are in the schema {:?}, and further tables for locks in {names:?}", table.schema);
-        let fix = ["give all clients that share locks the same ?schema=NAME", "drop the tables that nobody needs"];
+        let fix = ["stop all clients that share locks, and give them the same ?schema=NAME"];
+        let why = format!(
+            "Clients of different tables do not exclude each other. The other tables may belong to another \
+                 application. {IF_LOCKS_MOVE}"
+        );
         let level = if server.names_one_schema() { Level::Note } else { Level::Warning };
-        findings.add(level, "schema", found, "Clients of different tables do not exclude each other.", &fix);
+        findings.add(level, "schema", found, &why, &fix);
     }
 }
 
@@ -150,13 +159,13 @@ async fn check_primaries(server: &PostgresServer, findings: &mut Findings) {
     if start_times.len() > 1 {
         let found = format!("{} servers of the URL accept writes", start_times.len());
         let why = "Each of them grants the same lock.";
-        findings.error("hosts", found, why, &["list only one primary and its standbys"]);
+        findings.error("hosts", found, why, &["stop all clients, and list only one primary and its standbys"]);
     }
 }
 
 /// Checks whether a standby confirms grants.
 async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
-    // The statement returns each of five values as a row of its own.
+    // The statement returns each of six values as a row of its own.
     let statement = concat!(
         "SELECT unnest(ARRAY[",
         "current_setting('synchronous_standby_names'), ",
@@ -166,25 +175,35 @@ async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
         "count(*) FILTER (WHERE sync_state IN ('sync', 'quorum') OR state IS NULL)::text, ",
         // Whether our user may see the states of the standbys.
         "pg_has_role('pg_read_all_stats', 'USAGE')::text, ",
-        "quote_ident(current_user)",
+        "quote_ident(current_user), ",
+        // The number of standbys that could take over. Backups cannot, nor can logical subscribers, which alone are
+        // connected to a database.
+        "count(*) FILTER (WHERE application_name !~ '^(pg_basebackup|pg_receivewal|barman_)' ",
+        "AND coalesce(state, 'streaming') = 'streaming' AND (SELECT datid FROM pg_stat_get_activity(pid)) IS NULL)::text",
         "]) FROM pg_stat_replication ",
         // A server that is itself a standby is in recovery. This clause makes it return no rows.
         "HAVING NOT pg_is_in_recovery()",
     );
     let rows = rows_or_warning(server, statement, &[], "the standbys", findings).await;
     // There are no rows if the server is a standby itself, or the statement has failed.
-    let [standby_names, synchronous_commit, connected_standbys, may_see_states, user] = rows.as_slice() else { return };
+    let [standby_names, synchronous_commit, connected_standbys, may_see_states, user, successors] = rows.as_slice()
+    else {
+        return;
+    };
 
     if standby_names.is_empty() {
-        let why = "A standby that takes over may lack the last grants. Without a standby this has no effect.";
-        findings.note("failover", "no standby confirms grants", why, &["set synchronous_standby_names"]);
+        note_unconfirmed_grants(successors.parse().unwrap_or(0), findings);
         return;
     }
     if connected_standbys == "0" {
         let fix = ["start the standby, or correct synchronous_standby_names"];
         let why = "Each grant and each renewal waits for one, so none succeeds.";
         findings.error("failover", "no synchronous standby is connected", why, &fix);
-    } else if may_see_states == "true" {
+        // With the advice below, the application's commits would hang too.
+        return;
+    }
+
+    if may_see_states == "true" {
         findings.ok("failover", "a synchronous standby confirms grants");
     } else {
         let why = "A program that passes its own pool to the store does not notice if a commit stops waiting for a standby that hangs.";
@@ -196,8 +215,29 @@ async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
 
     if synchronous_commit == "off" || synchronous_commit == "local" {
         let why = "tenure waits for the standby anyway. But the work that is done under a lock does not, so a failover may undo it. \
-                   Clients of earlier versions may not wait either.";
+                   Clients of earlier versions may not wait either. With the fix, all commits of your application hang \
+                   while too few standbys confirm them.";
         let found = format!("synchronous_commit = {synchronous_commit}");
         findings.warning("failover", found, why, &["set synchronous_commit = on"]);
     }
+}
+
+/// With fewer than two `standbys`, one server that is down would stop all commits. So we advise no setting then.
+fn note_unconfirmed_grants(standbys: u32, findings: &mut Findings) {
+    let found = format!("no standby confirms grants; {standbys} connected");
+    let risks = "A standby that takes over may lack the last grants, and others get those locks. A synchronous one has them. \
+                 But then all commits hang while no standby confirms them, also those of your application.";
+    if standbys < 2 {
+        findings.note("failover", found, &format!("{risks} So that needs two standbys or more."), NO_FIX);
+        return;
+    }
+
+    let setting =
+        with_remark("synchronous_standby_names = 'ANY 1 (*)'", "or their names, if other programs replicate too");
+    findings.note(
+        "failover",
+        found,
+        risks,
+        &[&setting, "in a failover, promote the standby that has received the most"],
+    );
 }

@@ -22,7 +22,9 @@ pub(super) async fn check(session: &Session, findings: &mut Findings) {
 
     let names: Vec<String> = lacking.iter().map(RedisValue::text).collect();
     let why = "A free lock may still be granted, but renewals, waiters, shared locks or commits fail.";
-    let fix = ["allow that in the server's Lua scripts (ACL: +time), or keep the locks on another server"];
+    let fix = [
+        "allow that in the server's Lua scripts (ACL: +time), or stop all clients and move the locks to another server",
+    ];
     findings.error("scripts", format!("they cannot use {}", names.join(", ")), why, &fix);
 }
 

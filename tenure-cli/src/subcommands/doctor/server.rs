@@ -324,7 +324,7 @@ fn check_is_only_master(facts: &Facts, findings: &mut Findings) {
         let why = "Each master grants locks without asking the others. So clients in two regions can hold the same lock, and \
                    their fences are not in order.";
         let fix = [
-            "use a database with one master for locks, or redlock:// with an independent server in each of three regions",
+            "stop all clients, and use a database with one master for locks, or redlock:// with an independent server in each of three regions",
         ];
         findings.warning("active-active", "it is one of several masters that copy each other", why, &fix);
         return;

@@ -126,7 +126,7 @@ async fn refusal_of_redis(server: &Server) -> Option<String> {
     let problem = if matches!(role, Some("replica" | "slave")) {
         "is a replica. Connect to its master, or use redis-sentinel://"
     } else if info.is_out_of_memory() {
-        "is out of memory. Raise its maxmemory, or delete keys"
+        "is out of memory. Raise its maxmemory if its machine has room, or move data elsewhere"
     } else if info.field("min_slaves_good_slaves") == Some("0") {
         // The field counts the replicas that are up to date. It only exists if min-replicas-to-write is set, so zero is
         // too few.
@@ -184,7 +184,7 @@ async fn refusal_of_postgres(url: &str) -> Option<String> {
     // The statement returns one message for each problem that it finds.
     let statement = concat!(
         "SELECT 'is a standby. Connect to the primary' WHERE pg_is_in_recovery() UNION ALL ",
-        "SELECT 'accepts no writes. Set default_transaction_read_only = off' FROM pg_settings ",
+        "SELECT 'accepts no writes. Connect to the primary. Only if no other server has replaced this one, set default_transaction_read_only = off' FROM pg_settings ",
         "WHERE name = 'default_transaction_read_only' AND setting = 'on' ",
         // The setting only counts if it applies to all clients, and not just to the exporter's own user or connection.
         "AND source IN ('configuration file', 'command line', 'database')",

@@ -103,7 +103,7 @@ fn a_cluster_with_all_slots_then_without_a_replica_then_without_a_master() {
     for check in ["slots", "spares", "clock", "role", "address"] {
         said.is_fine(check);
     }
-    said.has("warning", "replicas", "min-replicas-to-write is 0");
+    said.has("note", "replicas", "min-replicas-to-write is 0");
 
     cluster.nodes[3].kill();
     // At the node that the doctor asks, the first in the URL.

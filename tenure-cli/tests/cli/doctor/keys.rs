@@ -13,19 +13,23 @@ fn locks_without_an_expiry_and_values_of_others_are_found() {
     }
     doctor(&server.url()).has("ok", "keys", "2 locks");
     server.command(&["PERSIST", "tenure:{lasting}"]);
+    server.command(&["SET", "tenure:{ours}", &format!("t:{:032} 60000  ", 1)]);
     server.command(&["HSET", "tenure:{hash}", "h", "nor this"]);
     server.command(&["RPUSH", "tenure:{list}", "nor this"]);
     // These are no problem.
     server.command(&["SET", "tenure:other", "x"]);
     server.command(&["SET", "other:{a}", "x"]);
     let said = doctor(&server.url());
-    let found = said.has("error", "expiry", "1 lock without an expiry: tenure:{lasting}");
+    let found = said.has("error", "expiry", "1 lock without an expiry: tenure:{ours}");
     assert!(found["fix"][0].as_str().unwrap().contains("PEXPIRE"), "{found}");
-    let found = said.has("warning", "foreign", "2 values");
-    for key in ["hash", "list"] {
+    let found = said.has("warning", "foreign", "3 values");
+    for key in ["hash", "list", "lasting"] {
         assert!(found["found"].as_str().unwrap().contains(&format!("tenure:{{{key}}}")), "{found}");
     }
     assert_eq!(said.code, 78);
+
+    server.command(&["ACL", "SETUSER", "default", "-getrange"]);
+    doctor(&server.url()).has("error", "expiry", "1 lock without an expiry: tenure:{ours}");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `tenure doctor` on good deployments, and on bad ones that cause each of its findings.
 
 mod advice;
+mod application;
 mod clusters;
 #[cfg(feature = "etcd")]
 mod etcd;

@@ -38,7 +38,9 @@ fn eviction_and_memory() {
         server.command(&["CONFIG", "SET", "maxmemory", "256mb"]);
         let said = doctor(&server.url());
         let found = said.has("error", "eviction", policy);
-        assert_eq!((said.code, &found["fix"][0]), (78, &"maxmemory-policy noeviction".into()));
+        assert_eq!(said.code, 78);
+        assert!(found["fix"][0].as_str().unwrap().contains("separate Redis"), "{found}");
+        assert!(found["fix"][1].as_str().unwrap().ends_with("maxmemory-policy noeviction"), "{found}");
         server.command(&["CONFIG", "SET", "maxmemory", "0"]);
         let said = doctor(&server.url());
         said.has("note", "eviction", policy);
@@ -103,11 +105,14 @@ fn replicas_and_roles() {
     master.wait_for_replicas(1);
     let said = doctor(&master.url());
     let found = said.has("note", "replicas", "min-replicas-to-write is 0");
-    assert_eq!(found["fix"][0], "min-replicas-to-write 1");
+    assert!(found["fix"].is_null(), "{found}");
+    assert!(!said.has("note", "failover-risk", "two holders").to_string().contains("replicas=1"));
+    master.command(&["CONFIG", "SET", "min-replicas-to-write", "2"]);
+    doctor(&master.url()).has("error", "replicas", "is 2, but only 1 connected");
     master.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
     for (replicas, risk) in [(0, "two holders"), (1, "locks stop")] {
         let said = doctor(&format!("{}?replicas={replicas}", master.url()));
-        said.is_fine("replicas");
+        said.has("note", "replicas", "1 connected, and min-replicas-to-write is 1");
         said.has("note", "failover-risk", risk);
     }
     doctor(&format!("{}?replicas=2", master.url())).has("error", "replicas", "replicas=2 in the URL, but 1 connected");

@@ -35,7 +35,7 @@ pub(crate) struct PendingRelease {
     pub(crate) hold: Option<Arc<SharedHold>>,
 }
 
-/// What the end of a release reports.
+/// The report that follows the end of a release.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ReleaseReport {
     Nothing,

@@ -624,7 +624,7 @@ fn vanished_warning(plan: &Plan) -> String {
     let key = &plan.key;
     format!(
         "the store no longer has the job {key:?}, because it has lost data or somebody ran `tenure jobs forget`. The job's \
-         history and any pause are gone, and it runs by its schedule. If it must not run, pause it again"
+         history and any pause may be gone too. If it must not run, check `tenure jobs`, and pause it again"
     )
 }
 

@@ -7,7 +7,8 @@ use tonic::Code;
 use crate::base::error::{Cause, Error, ErrorKind};
 
 /// What to do about the alarm NOSPACE.
-pub(super) const MAKE_ROOM: &str = "It has reached its quota, so it grants no lock and may refuse renewals until you run `etcdctl compact REVISION`, \
+pub(super) const MAKE_ROOM: &str = "It has reached its quota, so it grants no lock and may refuse renewals. \
+    Compaction deletes the history of all keys, also your application's. To make room, run `etcdctl compact REVISION`, \
     `etcdctl defrag --cluster` and `etcdctl alarm disarm`. Start it with --auto-compaction-retention=1h";
 
 /// Whether an error of [`explain`] says that etcd has reached its quota.

@@ -39,6 +39,10 @@ pub(super) fn explain(code: u16, status: &Value, namespace: &str, verbs: &str) -
         }
         // A conflict only gets here if it has happened several times on the same version of the Lease.
         409 => (ErrorKind::Unavailable, "Nobody changes the Lease, so look for a caching proxy or a webhook"),
+        // The token for the next page of a listing has expired.
+        410 if status["kind"] == "Status" => {
+            (ErrorKind::Unsupported, "Its etcd was compacted during the listing, so list again")
+        }
         500.. if shown_message.contains("failed calling webhook") => {
             (ErrorKind::Unavailable, "Repair that admission webhook, or exclude Leases from its rules")
         }

@@ -165,15 +165,18 @@ impl RedisCommands {
         // The policies `allkeys-…` also evict keys without an expiry. If the server does not tell its policy, we assume
         // the worst.
         let may_evict_any_key = settings.get("maxmemory-policy").is_none_or(|policy| policy.starts_with("allkeys"));
+        let mut danger = "";
         if has_memory_limit && may_evict_any_key {
             settings_to_change.push("maxmemory-policy noeviction".to_owned());
+            danger = "a cache that stops evicting refuses all writes when it is full, so finish all \
+                      transactions, stop the clients, and move to a separate Redis. Then ";
         }
 
         if settings_to_change.is_empty() {
             return Ok(());
         }
         let mut message = format!(
-            "Redis at {} may lose {kept} in a crash: set {} there, or use Postgres or SQLite",
+            "Redis at {} may lose {kept} in a crash: {danger}set {} there, or use Postgres or SQLite",
             self.server,
             settings_to_change.join(", ")
         );

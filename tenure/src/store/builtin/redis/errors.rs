@@ -146,8 +146,14 @@ fn recognise(error: &ServerError) -> Option<(ErrorKind, &'static str)> {
             (Unavailable, "is a replica and cannot write. After a failover, try again. Otherwise connect to its master")
         }
         "LOADING" => (Unavailable, "is still loading its data. Try again later"),
-        "OOM" => (Unavailable, "is out of memory and evicts no keys: raise maxmemory, or delete data"),
-        "BUSY" => (Unavailable, "is busy with another script. Wait, or end the script with SCRIPT KILL"),
+        "OOM" => (
+            Unavailable,
+            "is out of memory and evicts no keys: raise maxmemory if its machine has room, or move data elsewhere",
+        ),
+        "BUSY" => (
+            Unavailable,
+            "is busy with another script. Wait. If that script's program can bear a failure, end it with SCRIPT KILL",
+        ),
         "MASTERDOWN" => (Unavailable, "is a replica that lost its master. Connect to the master"),
         "CLUSTERDOWN" => (Unavailable, "belongs to a cluster that is down. See CLUSTER INFO"),
         "TRYAGAIN" => (Unavailable, "is moving the key's slot to another node. Try again"),
@@ -183,9 +189,10 @@ fn recognise(error: &ServerError) -> Option<(ErrorKind, &'static str)> {
         }
         // The script could not decode the record. It reads the record before it writes anything, so it has changed
         // nothing.
-        _ if is_from_script && DAMAGED_RECORD_PHRASES.iter().any(|phrase| detail.contains(phrase)) => {
-            (Corrupt, "has a damaged record there, and did not change it. Wait until it expires, or delete the key")
-        }
+        _ if is_from_script && DAMAGED_RECORD_PHRASES.iter().any(|phrase| detail.contains(phrase)) => (
+            Corrupt,
+            "has a damaged record there, and did not change it. Wait until it expires. If no other program uses the key and nobody works under the lock, delete the key",
+        ),
         // The script may have written before it got to that command.
         _ if BARRED_IN_SCRIPT_PHRASES.iter().any(|phrase| detail.contains(phrase)) => (NoReply, BARRED_IN_SCRIPT),
         _ if is_from_script => (NoReply, "failed during the script, and may have run a part of it"),
@@ -231,18 +238,19 @@ const BARRED_IN_SCRIPT_PHRASES: [&str; 2] = ["not allowed from script", "command
 
 const REFUSED: &str = "refused the command";
 const BARRED_IN_SCRIPT: &str = "does not let scripts call a command that renewals and waiters need, such as TIME. \
-    Allow it there, or use another server: `tenure doctor` checks that";
+    Allow it there, or stop all clients and use another server: `tenure doctor` checks that";
 const WRONG_LOGIN: &str = "refuses this user and password. Correct them in the URL, with @ : / ? # % percent-encoded, or in the file of password_file";
 /// It names no scheme, because `redis://` in place of another one would drop TLS, or the other nodes of a quorum.
 const NO_PASSWORD: &str = "wants a password. Put :PASSWORD@ before the host in the URL, or add password_file=FILE";
 /// Since Redis 7.0, the setting `bind` does not end that mode.
-const PROTECTED_MODE: &str = "is in protected mode, and only serves its own machine. Give its default user a password";
+const PROTECTED_MODE: &str = "is in protected mode, and only serves its own machine. \
+    A password locks out the local programs that lack it. So prepare those, and then give its default user a password";
 const NO_CHANNELS: &str = "does not let this user send notifications. `tenure doctor` prints the command that grants all rights. \
     With ?protocol=2, locks work without notifications";
 const NO_KEYS: &str =
     "does not let this user use a key. Correct the prefix, or grant the key: `tenure doctor` prints the rights";
-const NO_RECORD: &str =
-    "has a value there that is not a lock record, and did not change it. Use another name or prefix, or delete the key";
+const NO_RECORD: &str = "has a value there that is not a lock record, and did not change it. It may be your application's. Stop all \
+    clients, and use another name or prefix";
 const NO_LUA: &str = "has no Lua, which locks need. Load its Lua module, or use another server";
 const NO_SCAN: &str =
     "has no SCAN, so it cannot list. Locks work without it. Ask for a lock by its name, or turn SCAN on";

@@ -87,11 +87,13 @@ fn decode(store: &Redis, redis_key: &str, answer: Value) -> Result<Note> {
     }
 
     // A value that begins like a note is a damaged note. Any other value belongs to another program.
-    let kind = if text.starts_with(b"n:") { ErrorKind::Corrupt } else { ErrorKind::Foreign };
+    let (kind, advice) = if text.starts_with(b"n:") {
+        (ErrorKind::Corrupt, "If no other program uses it, delete the key")
+    } else {
+        (ErrorKind::Foreign, "It may be your application's, so use another name")
+    };
     let server = &store.0.server;
-    let message = format!(
-        "Redis at {server} has a value under {redis_key:?} that is not a note. Use another name, or delete the key"
-    );
+    let message = format!("Redis at {server} has a value under {redis_key:?} that is not a note. {advice}");
     Err(Error::new(kind, message))
 }
 

@@ -200,7 +200,7 @@ impl Worker {
         let Some(bytes) = stored else { return Ok(Record::default()) };
         self.file.format.decode(&bytes).ok_or_else(|| {
             let message = format!(
-                "lock {key:?}: its record in the file is damaged. It was left alone. Use another name, or delete its row of the table \
+                "lock {key:?}: its record in the file is damaged. It was left alone. Delete its row of the table \
                  `record` when nobody holds the lock"
             );
             Error::new(ErrorKind::Corrupt, message)

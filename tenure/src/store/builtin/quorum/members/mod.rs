@@ -389,7 +389,7 @@ impl Inner {
                 self.spread_members(&view.membership, &members_records).await;
             }
             let options_agreement = self.compare_and_spread_options(&view, &options_records).await;
-            // A slow answer makes a lead look larger, which is the safe side.
+            // A slow answer makes a lead look larger. Below the retention, that is the safe side.
             for (node, snapshot) in &members_records {
                 self.node(*node).record_clock(snapshot.now, wall_when_asked);
             }

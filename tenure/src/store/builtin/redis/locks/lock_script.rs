@@ -251,7 +251,7 @@ pub(super) fn decode(value: Value, expires: Micros) -> Option<Record> {
 /// The lock in the answers to [`read_commands`], whose first answer `decode` understands.
 pub(super) fn snapshot_with(answers: Vec<Value>, decode: Decode) -> Result<Snapshot> {
     read_snapshot(answers, decode).ok_or_else(|| {
-        Error::new(ErrorKind::Corrupt, "the lock's record is damaged. Wait until it expires, or delete its key")
+        Error::new(ErrorKind::Corrupt, "the lock's record is damaged. Wait until it expires. If no other program uses its key and nobody works under the lock, delete its key")
     })
 }
 
