@@ -55,7 +55,7 @@ mod subcommands {
             let keep_commands = bytes.len().is_multiple_of(2);
             let late = bytes.len().is_multiple_of(3).then_some(Duration::from_secs(60));
             let cron = Cron { file: file.path().to_owned(), late, keep_commands, ..Cron::default() };
-            let _ = crontab::read(&cron, &ROOT, &|_, _| {});
+            let _ = crontab::read(&cron, Some("memory:"), &ROOT, &|_, _| {});
         }
     }
 }
