@@ -35,8 +35,8 @@ pub(crate) struct Processes {
     /// Whether [`are_gone`](Self::are_gone) has seen that no process of the group runs. Its id may belong to others
     /// then.
     has_group_ended: Cell<bool>,
-    /// Whether processes that have left the command's session count as its own.
-    includes_detached: bool,
+    /// If set, a process that has left the command's session by `setsid` is neither waited for nor signalled.
+    pub(crate) excludes_detached: bool,
 }
 
 /// The variable for a command that runs under `request`. It lists the requests that we run under ourselves first.
@@ -53,13 +53,8 @@ impl Processes {
             request: request.to_string(),
             is_daemon,
             has_group_ended: Cell::new(false),
-            includes_detached: true,
+            excludes_detached: false,
         }
-    }
-
-    /// From now on, a process that has called `setsid` is neither waited for nor signalled.
-    pub(crate) fn exclude_detached(&mut self) {
-        self.includes_detached = false;
     }
 
     /// The command starts in our session, and may have begun one of its own.
@@ -211,7 +206,7 @@ impl Processes {
     /// The command's processes that have left the group.
     fn processes_outside_group(&self) -> impl Iterator<Item = Pid> {
         all_pids(self.command)
-            .filter(|pid| self.includes_detached || self.is_in_session(*pid))
+            .filter(|pid| !self.excludes_detached || self.is_in_session(*pid))
             .filter(|pid| !self.is_ours_in_group(*pid) && self.is_marked_as_ours(*pid))
     }
 

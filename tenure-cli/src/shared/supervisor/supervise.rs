@@ -61,6 +61,13 @@ enum StopReason {
     MaxHold,
 }
 
+/// A command whose own process was killed, while one of its steps may still be at work.
+struct KilledScript {
+    status: ExitStatus,
+    /// When to report that we wait for the step. `None` after that report.
+    report_at: Option<Instant>,
+}
+
 /// How often to check whether a lock was renewed after all.
 const CHECK_RENEWAL: Duration = Duration::from_millis(100);
 /// How often to check whether the last process has ended. Each check reads all of /proc.
@@ -122,23 +129,7 @@ impl<'a> Supervisor<'a> {
             self.plan_kill_within(self.options.grace);
         }
 
-        if self.kill_at.is_some() {
-            // All processes have got TERM already.
-            self.wait_for_processes(None, signals).await;
-        } else if let Some(signal) = self.end_signal {
-            // The signal may have missed the orphans, because they have left the command's process group.
-            self.child.processes.signal_orphans(signal);
-            // While we hold the lock, only `--max-hold` limits how long the remaining processes may take.
-            if let Some(rest) = self.rest_of_max_hold() {
-                self.plan_kill_within(rest + self.options.grace);
-            }
-            self.wait_for_processes(None, signals).await;
-        } else if was_killed(status) && !has_stopped_command && !self.options.is_daemon {
-            self.wait_for_step_of_killed_script(signals).await;
-        }
-        // Otherwise we have killed all processes already, or the command has ended by itself, and its background
-        // processes may run on.
-
+        self.wait_for_processes(signals).await;
         Ok(match self.stop_reason {
             Some(StopReason::LockLost) => self.report_loss(),
             // `max_hold` is always set in this case.
@@ -171,15 +162,25 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Watches the lock, the time limits and the signals, until the command's own process has ended.
+    /// Watches the lock, the time limits and the signals, until the command's own process has ended. A killed script
+    /// counts as running until its processes in the same session have ended too, we stop them, or the lock is lost.
     async fn wait_for_command(&mut self, mut events: Events, signals: &mut Signals) -> Result<ExitStatus> {
         let mut lost = pin!(self.guard.lost());
         let mut max_hold_at = self.options.max_hold.map(|limit| clock::now() + limit);
         let mut check_at = clock::now();
         // The error of the latest renewal, for the message if we have to stop the command.
         let mut renewal_error = None;
+        let mut killed_script = None;
 
         loop {
+            if let Some(script) = &mut killed_script
+                && !self.waits_for_step(script)
+            {
+                // The watchdog may have killed the step while we were suspended.
+                self.handle_unnoticed_expiry();
+                return Ok(script.status);
+            }
+
             // The deadline no longer matters once the lock is lost, or once we stop the command because the lock is
             // about to expire.
             let watches_deadline = self.loss.is_none() && !self.is_stopping_because_of_lock();
@@ -208,18 +209,52 @@ impl<'a> Supervisor<'a> {
                     max_hold_at = None;
                     self.stop_for_max_hold();
                 }
+                () = clock::sleep(POLL_RARELY), if killed_script.is_some() => {}
                 signal = signals.next_to_forward(&self.child.processes) => match signal {
+                    _ if killed_script.is_some() => self.pass_on_to_step(signal),
                     Signal::SIGCHLD => {
                         // The watchdog may have killed the command because the lock expired while we were suspended.
                         self.handle_unnoticed_expiry();
-                        let status_if_ended = self.poll_command()?;
-                        if let Some(status) = status_if_ended {
+                        let Some(status) = self.poll_command()? else { continue };
+                        if !self.was_killed_by_others(status) {
                             return Ok(status);
                         }
+                        // We do not pass the script's signal on, and leave its daemons alone from now on.
+                        self.child.processes.excludes_detached = true;
+                        self.send_deadline_to_watchdog();
+                        killed_script = Some(KilledScript { status, report_at: Some(clock::now() + REPORT_AFTER) });
                     }
                     _ => self.pass_on(signal),
                 },
             }
+        }
+    }
+
+    /// Whether KILL has ended the command, or a shell reports that KILL or TERM has ended its script. It is false if
+    /// we end the remaining processes anyway.
+    fn was_killed_by_others(&self, status: ExitStatus) -> bool {
+        let was_killed = status.signal() == Some(Signal::SIGKILL as i32) || matches!(status.code(), Some(137 | 143));
+        was_killed && self.end_signal.is_none() && self.stop_reason.is_none() && !self.options.is_daemon
+    }
+
+    /// Whether the wait goes on. It also reports that wait, once.
+    fn waits_for_step(&self, script: &mut KilledScript) -> bool {
+        if self.stop_reason.is_some() || self.loss.is_some() || self.child.processes.are_gone() {
+            return false;
+        }
+        if script.report_at.is_some_and(|moment| clock::now() >= moment) {
+            script.report_at = None;
+            self.reporter.say(&Event::ProcessesLeft { command: self.child.program.clone() });
+        }
+        true
+    }
+
+    fn pass_on_to_step(&self, signal: Signal) {
+        match signal {
+            Signal::SIGCHLD => {}
+            // Shells start background jobs with INT and QUIT ignored.
+            Signal::SIGINT | Signal::SIGQUIT => self.send_term_to_all(),
+            _ => self.child.processes.signal(signal),
         }
     }
 
@@ -360,30 +395,29 @@ impl<'a> Supervisor<'a> {
         };
     }
 
-    fn rest_of_max_hold(&self) -> Option<Duration> {
-        self.options.max_hold.map(|limit| limit.saturating_sub(self.guard.held_for()))
-    }
-
-    /// The step may still be at work. We do not pass the script's signal on, and leave its daemons alone.
-    async fn wait_for_step_of_killed_script(&mut self, signals: &mut Signals) {
-        self.child.processes.exclude_detached();
-        let term_at = self.rest_of_max_hold().map(|rest| clock::now() + rest);
-        self.wait_for_processes(term_at, signals).await;
-
-        if let OnLost::Signal(signal) = self.options.on_lost
-            && !self.guard.is_held()
-            && !self.has_carried_out_on_lost
-        {
-            self.signal_all_and_report(signal);
-        }
-    }
-
     /// Waits for the command's remaining processes after its own process has ended, so that the caller keeps the lock
     /// meanwhile.
     ///
-    /// The wait ends early if `kill_at` comes, or if the lock is lost. `term_at` is the end of `--max-hold` for processes
-    /// that have got no signal yet.
-    async fn wait_for_processes(&mut self, mut term_at: Option<Instant>, signals: &mut Signals) {
+    /// The wait ends early if `kill_at` comes, or if the lock is lost.
+    async fn wait_for_processes(&mut self, signals: &mut Signals) {
+        let is_kill_planned = self.kill_at.is_some();
+        if !is_kill_planned && self.end_signal.is_none() {
+            // There is nothing to wait for. Either the command has ended by itself, and we let its background processes
+            // run on. Or we have stopped the command, and have killed all its processes already.
+            return;
+        }
+
+        // If a kill is planned, the orphans have got TERM already. If none is planned, `end_signal` may have missed
+        // them, because they have left the command's process group.
+        if !is_kill_planned && let Some(signal) = self.end_signal {
+            self.child.processes.signal_orphans(signal);
+            // While we hold the lock, only `--max-hold` limits how long the remaining processes may take.
+            if let Some(max_hold) = self.options.max_hold {
+                let rest_of_max_hold = max_hold.saturating_sub(self.guard.held_for());
+                self.plan_kill_within(rest_of_max_hold + self.options.grace);
+            }
+        }
+
         let report_at = clock::now() + REPORT_AFTER;
         let mut has_reported_wait = false;
         while !self.child.processes.are_gone() {
@@ -406,14 +440,11 @@ impl<'a> Supervisor<'a> {
                 // the lock.
                 if self.kill_at.is_some() || self.options.on_lost == OnLost::Kill {
                     self.signal_all_and_report(Signal::SIGKILL);
+                } else if self.loss.is_none() {
+                    let loss = self.guard.lost().await;
+                    self.handle_loss(loss);
                 }
                 return;
-            }
-            if term_at.is_some_and(|moment| clock::now() >= moment) {
-                term_at = None;
-                self.reporter.say(&Event::MaxHold { held_ms: ms(self.guard.held_for()) });
-                self.send_term_to_all();
-                self.plan_kill_within(self.options.grace);
             }
             if self.is_kill_due() {
                 self.signal_all_and_report(Signal::SIGKILL);
@@ -470,11 +501,6 @@ fn end_signal_of(status: ExitStatus) -> Option<Signal> {
     // it also tells many programs to read their settings again.
     let end_signals = [Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM, Signal::SIGHUP];
     end_signals.into_iter().find(|signal| status.signal() == Some(*signal as i32))
-}
-
-/// Whether KILL has ended the command, or a shell reports that KILL or TERM has ended its script.
-fn was_killed(status: ExitStatus) -> bool {
-    status.signal() == Some(Signal::SIGKILL as i32) || matches!(status.code(), Some(137 | 143))
 }
 
 /// Waits until `moment`, or for ever without one.

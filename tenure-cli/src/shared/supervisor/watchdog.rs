@@ -74,7 +74,12 @@ impl Watchdog {
 
     /// Orders the watchdog to kill `processes` after `left`, unless another order comes first.
     pub(crate) fn order_kill_after(&mut self, processes: &Processes, left: Duration) {
-        let order = Order { command: processes.command, group: processes.group, kill_at: clock::since_boot() + left };
+        let order = Order {
+            command: processes.command,
+            group: processes.group,
+            excludes_detached: processes.excludes_detached,
+            kill_at: clock::since_boot() + left,
+        };
         // If the watchdog has died, `tenure run` still does all this itself.
         let _ = self.pipe.write(&order.encode());
     }
@@ -98,16 +103,19 @@ struct Order {
     command: Pid,
     /// The group that the command was started in.
     group: Pid,
+    excludes_detached: bool,
     /// When to kill the command's processes, as a time since boot.
     kill_at: Duration,
 }
 
 impl Order {
-    /// One number of 128 bits: 32 for the command, 32 for the group, and 64 for the time in microseconds.
+    /// One number of 128 bits: 32 for the command, 32 for the group, one for `excludes_detached`, and 63 for the
+    /// time in microseconds.
     fn encode(&self) -> [u8; 16] {
         let command = self.command.as_raw() as u128;
         let group = self.group.as_raw() as u128;
-        let number = (command << 96) | (group << 64) | self.kill_at.as_micros();
+        let excludes_detached = u128::from(self.excludes_detached);
+        let number = (command << 96) | (group << 64) | (excludes_detached << 63) | self.kill_at.as_micros();
         number.to_ne_bytes()
     }
 
@@ -116,7 +124,8 @@ impl Order {
         Self {
             command: Pid::from_raw((number >> 96) as i32),
             group: Pid::from_raw((number >> 64) as i32),
-            kill_at: Duration::from_micros(number as u64),
+            excludes_detached: (number >> 63) & 1 == 1,
+            kill_at: Duration::from_micros(number as u64 & (u64::MAX >> 1)),
         }
     }
 }
@@ -133,7 +142,9 @@ impl Target {
     fn of(order: &Order) -> Self {
         let is_daemon = std::env::var(IS_DAEMON).is_ok_and(|value| value == "true");
         let request = std::env::var(REQUEST).unwrap_or_default();
-        Self { processes: Processes::new(order.command, order.group, request, is_daemon), kill_at: order.kill_at }
+        let mut processes = Processes::new(order.command, order.group, request, is_daemon);
+        processes.excludes_detached = order.excludes_detached;
+        Self { processes, kill_at: order.kill_at }
     }
 }
 

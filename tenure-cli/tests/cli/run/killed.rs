@@ -57,13 +57,15 @@ fn after_another_exit_code_a_background_process_keeps_no_lock() {
 fn max_hold_ends_the_step_of_a_killed_script_and_spares_its_daemon() {
     let (store, output) = arrange("the script is killed before --max-hold ends it", |seconds| {
         let store = Store::sqlite();
-        let options = [&format!("--max-hold={seconds}s"), "--grace=100ms", "-v"];
+        let options = [&format!("--max-hold={}s", seconds + 1), "--grace=100ms", "-v"];
         let output = run(&store, &options, "start daemon setsid; start work timeout 600; kill -KILL $$").output();
-        (code(output.status) != 124).then_some((store, output))
+        let said = text(&output.stderr);
+        let before_term = said.split("sent SIGTERM").next().unwrap();
+        before_term.contains(PROCESSES_LEFT).then_some((store, output))
     });
     let said = text(&output.stderr);
     assert!(said.split_once("sent SIGTERM").is_some_and(|(_, later)| later.contains("sent SIGKILL")), "{said}");
-    assert_eq!((code(output.status), store.counts("x").0), (137, 0));
+    assert_eq!((code(output.status), store.counts("x").0), (124, 0));
     let step = number_in(&store.path("work"));
     eventually("the step is gone", || !is_alive(step));
     finish_undisturbed(&store, "daemon");
@@ -73,10 +75,11 @@ fn max_hold_ends_the_step_of_a_killed_script_and_spares_its_daemon() {
 fn on_lost_applies_to_the_step_of_a_killed_script() {
     for on_lost in ["kill", "warn", "signal:HUP"] {
         let store = Store::sqlite();
-        let mut running = run(&store, &["--max-hold=1h", "--on-lost", on_lost], "start work; kill -KILL $$");
+        let mut running = run(&store, &["-v", "--max-hold=1h", "--on-lost", on_lost], "start work; kill -KILL $$");
         running.wait_for_message(PROCESSES_LEFT);
         let step = number_in(&store.path("work"));
         assert_eq!(store.code(&["break", "--yes", "x"]), 0);
+        running.wait_for_message("lost");
         assert_eq!(running.code(), if on_lost == "kill" { 76 } else { 137 });
         match on_lost {
             "kill" => eventually("the step is gone", || !is_alive(step)),
@@ -84,4 +87,27 @@ fn on_lost_applies_to_the_step_of_a_killed_script() {
             _ => wait_for_file(&store.path("work.told")),
         }
     }
+}
+
+#[test]
+fn a_step_that_has_outlived_term_also_learns_of_a_loss() {
+    let store = Store::sqlite();
+    let mut running = run(&store, &["--on-lost", "signal:HUP"], "start work; kill -TERM $$");
+    running.wait_for_message(PROCESSES_LEFT);
+    assert!(!store.path("work.told").exists());
+    assert_eq!(store.code(&["break", "--yes", "x"]), 0);
+    running.wait_for_message("lost");
+    wait_for_file(&store.path("work.told"));
+    assert_eq!(running.code(), 143);
+}
+
+#[test]
+fn the_watchdog_also_leaves_the_daemon_of_a_killed_script_alone() {
+    let store = Store::sqlite();
+    let mut running = run(&store, &["--ttl=1h"], "start daemon setsid; start work; kill -KILL $$");
+    running.wait_for_message(PROCESSES_LEFT);
+    running.child().kill().unwrap();
+    finish_undisturbed(&store, "work");
+    eventually("the watchdog releases the lock", || store.counts("x").0 == 0);
+    finish_undisturbed(&store, "daemon");
 }
