@@ -23,7 +23,7 @@ struct Shelf {
     deaf: Arc<Mutex<Option<ErrorKind>>>,
     shares: Arc<Mutex<BTreeMap<TransactionId, Share>>>,
     fence: Arc<Mutex<Fence>>,
-    /// The next lists get these answers, whatever the shelf has.
+    /// The next lists get these answers in place of the shelf's content.
     lists: Arc<Mutex<VecDeque<Result<Vec<Share>>>>>,
 }
 

@@ -8,10 +8,10 @@ use crate::shared::duration;
 /// We warn if this many percent of maxmemory are used.
 const NEARLY_FULL: u64 = 80;
 /// With `appendonly yes`, a server loads only its log at the start, even if it has none yet.
-const HOW_TO_TURN_LOG_ON: &str = "Turn appendonly on with CONFIG SET first, let its rewrite end, and then edit the \
+const HOW_TO_TURN_LOG_ON: &str = "Turn appendonly on with CONFIG SET first, let its rewrite succeed, and then edit the \
                                   file. If you only edit the file and restart, Redis starts empty.";
-const COST_OF_SYNC: &str =
-    "With these settings, your application's writes also wait for the disk, and fail if it is full.";
+const COST_OF_SYNC: &str = "With these settings, your application's writes also wait for the disk, and fail if it is full. \
+     Replicas need them too.";
 
 pub(super) fn check(facts: &Facts, role: Role, wanted_replicas: u32, findings: &mut Findings) {
     if facts.info.is_some() {

@@ -195,10 +195,16 @@ async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
         note_unconfirmed_grants(successors.parse().unwrap_or(0), findings);
         return;
     }
-    if connected_standbys == "0" {
+    let needed = standbys_needed(standby_names);
+    let connected = connected_standbys.parse().unwrap_or(0);
+    if connected < needed {
+        let found = match connected {
+            0 => "no synchronous standby is connected".to_owned(),
+            _ => format!("only {connected} of {needed} synchronous standbys are connected"),
+        };
         let fix = ["start the standby, or correct synchronous_standby_names"];
-        let why = "Each grant and each renewal waits for one, so none succeeds.";
-        findings.error("failover", "no synchronous standby is connected", why, &fix);
+        let why = "Each grant and each renewal waits for a missing one, so none succeeds.";
+        findings.error("failover", found, why, &fix);
         // With the advice below, the application's commits would hang too.
         return;
     }
@@ -220,6 +226,13 @@ async fn check_standbys(server: &mut PostgresServer, findings: &mut Findings) {
         let found = format!("synchronous_commit = {synchronous_commit}");
         findings.warning("failover", found, why, &["set synchronous_commit = on"]);
     }
+}
+
+/// The number in a setting such as `ANY 2 (a, b)` or `2 (a, b)`. A plain list needs one standby.
+fn standbys_needed(standby_names: &str) -> u32 {
+    let before_quoted_names = standby_names.split('"').next().unwrap_or_default();
+    let number = before_quoted_names.split_once('(').and_then(|(method, _)| method.split_whitespace().next_back());
+    number.and_then(|number| number.parse().ok()).unwrap_or(1)
 }
 
 /// With fewer than two `standbys`, one server that is down would stop all commits. So we advise no setting then.

@@ -32,14 +32,21 @@ pub(super) fn check(facts: &Facts, role: Role, wanted_by_url: u64, findings: &mu
         up_to_date += u64::from(is_up_to_date);
     }
 
+    // Only replicas within min-replicas-max-lag count. The field is missing if that or min-replicas-to-write is 0.
+    let good = facts.info("min_slaves_good_slaves").and_then(|text| text.parse::<u64>().ok());
+    let setting = facts.config("min-replicas-to-write").and_then(|text| text.parse::<u64>().ok());
     // The server refuses writes with fewer replicas than this. `None` if we may not read its configuration.
-    let min_replicas = facts.config("min-replicas-to-write").and_then(|text| text.parse::<u64>().ok());
+    let min_replicas = setting.map(|needed| if good.is_some() { needed } else { 0 });
     if count == 0 {
         check_without_replica(facts, role, min_replicas.unwrap_or(0), findings);
     } else if min_replicas == Some(0) {
-        report_unconfirmed_writes(role, count, up_to_date, findings);
-    } else if let Some(needed) = min_replicas.filter(|needed| *needed > count) {
-        let found = format!("min-replicas-to-write is {needed}, but only {count} connected");
+        let name = if setting == Some(0) { "min-replicas-to-write" } else { "min-replicas-max-lag" };
+        report_unconfirmed_writes(role, format!("{count} connected, but {name} is 0"), up_to_date, findings);
+    } else if let Some(needed) = min_replicas
+        && let Some(good) = good
+        && good < needed
+    {
+        let found = format!("min-replicas-to-write is {needed}, but only {good} connected and up to date");
         let fix = "start the missing replicas. Only if no other master replaces this one: lower that setting";
         findings.error("replicas", found, REFUSES_WRITES, &[fix]);
     } else if min_replicas == Some(count) {
@@ -57,8 +64,7 @@ pub(super) fn check(facts: &Facts, role: Role, wanted_by_url: u64, findings: &mu
 }
 
 /// Reports a master that accepts writes without any replica.
-fn report_unconfirmed_writes(role: Role, connected: u64, up_to_date: u64, findings: &mut Findings) {
-    let found = format!("{connected} connected, but min-replicas-to-write is 0");
+fn report_unconfirmed_writes(role: Role, found: String, up_to_date: u64, findings: &mut Findings) {
     if up_to_date < ENOUGH {
         let why = format!(
             "{LOST_GRANTS} But raise that setting only with two working replicas or more. Otherwise all writes are \
@@ -124,7 +130,7 @@ fn check_without_replica(facts: &Facts, role: Role, min_replicas: u64, findings:
         let fix = if facts.info("cluster_enabled") == Some("1") {
             "add an empty node to the cluster as its replica"
         } else {
-            "start another, empty server as its replica"
+            "start its former master or replica again, or an empty server, as its replica"
         };
         findings.warning("replicas", "none is connected", why, &[fix]);
     } else {

@@ -174,7 +174,7 @@ fn check_down_after(view: &View, findings: &mut Findings) {
 
     let why = "A dead master is replaced some seconds after this time. Locks with a shorter ttl expire before; the default ttl is \
                30s.";
-    findings.note("down-after", found, why, &["sentinel down-after-milliseconds NAME 5000"]);
+    findings.note("down-after", found, why, &["sentinel set NAME down-after-milliseconds 5000    on each Sentinel"]);
 }
 
 fn address(view: &View) -> Option<(String, u16)> {

@@ -6,7 +6,7 @@ use tenure::store::Postgres;
 use testkit::{Cluster, Redis, SentinelGroup};
 
 use super::{Said, doctor};
-use crate::support::Store;
+use crate::support::{Store, eventually};
 
 /// The lines of advice that begin with one of `verbs`, without their remarks and without repeats.
 fn commands(said: &Said, verbs: &[&str]) -> Vec<String> {
@@ -272,4 +272,18 @@ fn the_advice_on_supabase_and_standbys_leaves_locks_working() {
     follow_sql(&server, &said);
     doctor(&url).is_good_but_for(&[]);
     assert!(takes_locks(&url));
+}
+
+#[test]
+fn with_too_few_synchronous_standbys_no_advice_makes_commits_wait() {
+    let server = testkit::Postgres::start_with(&["synchronous_commit=local"]);
+    server.psql(Postgres::MIGRATION);
+    let _standby = server.add_standby();
+    server.psql("ALTER SYSTEM SET synchronous_standby_names = 'ANY 2 (*)'");
+    server.psql("SELECT pg_reload_conf()");
+    eventually("the setting is read", || server.psql("SELECT sync_state FROM pg_stat_replication") == "quorum");
+
+    let said = doctor(&testkit::patient(&server.url()));
+    said.has("error", "failover", "only 1 of 2");
+    assert_eq!(commands(&said, &["set synchronous_commit"]), [""; 0]);
 }

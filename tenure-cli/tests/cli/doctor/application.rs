@@ -94,6 +94,8 @@ fn on_a_full_cache() {
     let spare = Redis::start();
     let store = cure_redis(&servers[0].url(), &servers, &spare);
     fill("after");
+    let policy = servers[0].command(&["CONFIG", "GET", "maxmemory-policy"]);
+    assert!(policy.contains("allkeys-lru"), "it would refuse writes at any limit: {policy}");
     assert_locks(&store);
 }
 

@@ -116,6 +116,9 @@ fn replicas_and_roles() {
         said.has("note", "failover-risk", risk);
     }
     doctor(&format!("{}?replicas=2", master.url())).has("error", "replicas", "replicas=2 in the URL, but 1 connected");
+    master.command(&["CONFIG", "SET", "min-replicas-max-lag", "0"]);
+    doctor(&master.url()).has("note", "replicas", "min-replicas-max-lag is 0");
+    master.command(&["CONFIG", "SET", "min-replicas-max-lag", "10"]);
 
     let said = doctor(&replica.url());
     let found = said.has("error", "role", "it is a replica");

@@ -168,7 +168,7 @@ impl RedisCommands {
         let mut danger = "";
         if has_memory_limit && may_evict_any_key {
             settings_to_change.push("maxmemory-policy noeviction".to_owned());
-            danger = "a cache that stops evicting refuses all writes when it is full, so finish all \
+            danger = "it evicts keys. A full cache without eviction refuses all writes, so finish all \
                       transactions, stop the clients, and move to a separate Redis. Then ";
         }
 

@@ -158,9 +158,10 @@ fn recognise(error: &ServerError) -> Option<(ErrorKind, &'static str)> {
         "CLUSTERDOWN" => (Unavailable, "belongs to a cluster that is down. See CLUSTER INFO"),
         "TRYAGAIN" => (Unavailable, "is moving the key's slot to another node. Try again"),
         "MISCONF" => (Unavailable, "cannot write to its disk, and so refuses writes. See its log"),
-        "NOREPLICAS" => {
-            (Unavailable, "has fewer replicas than min-replicas-to-write. Start more replicas, or lower the setting")
-        }
+        "NOREPLICAS" => (
+            Unavailable,
+            "has fewer replicas than min-replicas-to-write. Start more replicas. Only if no other master replaces this one, lower the setting",
+        ),
         // The store loads a missing script several times before this error gets here.
         "NOSCRIPT" => (Unavailable, "forgets its scripts at once. Find the client that calls SCRIPT FLUSH in a loop"),
         // A store on a cluster follows redirections itself, so these errors mean that the URL names a single server.

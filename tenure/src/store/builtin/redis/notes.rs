@@ -90,7 +90,7 @@ fn decode(store: &Redis, redis_key: &str, answer: Value) -> Result<Note> {
     let (kind, advice) = if text.starts_with(b"n:") {
         (ErrorKind::Corrupt, "If no other program uses it, delete the key")
     } else {
-        (ErrorKind::Foreign, "It may be your application's, so use another name")
+        (ErrorKind::Foreign, "It may be your application's, so stop all clients, and use another name")
     };
     let server = &store.0.server;
     let message = format!("Redis at {server} has a value under {redis_key:?} that is not a note. {advice}");

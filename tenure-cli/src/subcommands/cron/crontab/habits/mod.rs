@@ -52,18 +52,15 @@ fn check(line: &Line<'_>) -> Vec<String> {
         return vec![warning];
     }
 
+    let mut warnings = vec![background::ampersand_redirect(line)];
     // A dispatcher's cure ends the line with `&`. Its exit code then no longer counts, and nothing may follow.
     let dispatcher = background::dispatcher(line.job);
-    let exit_code_counts = dispatcher.is_none();
-    let warnings = [
-        background::ampersand_redirect(line),
-        dispatcher,
-        conditions::test_of_date(line).filter(|_| exit_code_counts),
-        conditions::final_filter(line).filter(|_| exit_code_counts),
-        machines::release_folder(line),
-        no_break_space(line.job),
-        inherited_late(line.job),
-    ];
+    if dispatcher.is_some() {
+        warnings.push(dispatcher);
+    } else {
+        warnings.extend([conditions::test_of_date(line), conditions::final_filter(line)]);
+    }
+    warnings.extend([machines::release_folder(line), no_break_space(line.job), inherited_late(line.job)]);
     warnings.into_iter().flatten().collect()
 }
 
