@@ -1,8 +1,11 @@
 use std::time::Duration;
 
 async fn import(client: &tenure::Client) -> tenure::Result<()> {
+    if let Some(_guard) = client.try_lock("export").await? { // does not wait
+        println!("exporting"); // the lock is only held while `_guard` lives
+    }
+
     let guard = client.lock("import").timeout(Duration::from_secs(5)).await?;
-    assert!(client.try_lock("import").await?.is_none()); // does not wait
     assert!(client.lock("import").is_locked().await?);
     guard.refresh().await?; // renews now; the client also does that in the background
 
