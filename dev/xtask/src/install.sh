@@ -2,6 +2,11 @@
 # root. Whatever policy-rc.d there was is back in its place afterwards.
 set -eu
 
+# A second run must wait. Otherwise it puts the found policy back early, and the first run then deletes it.
+# apt's hooks may leave processes behind, so apt does not inherit the lock.
+exec 9</usr/sbin
+flock 9
+
 policy=/usr/sbin/policy-rc.d
 # Debian's Postgres makes a cluster when it is installed, unless this says otherwise.
 clusters=/etc/postgresql-common/createcluster.d/tenure-xtask.conf
@@ -22,8 +27,8 @@ echo 'create_main_cluster = false' >"$clusters"
 
 export DEBIAN_FRONTEND=noninteractive
 # The lists that are there may do where one of the sources does not answer.
-apt-get update || echo "the package lists could not be renewed; going on with those that are here"
-apt-get install --yes --no-install-recommends $1
+apt-get update 9<&- || echo "the package lists could not be renewed; going on with those that are here"
+apt-get install --yes --no-install-recommends $1 9<&-
 for service in $2; do
     if command -v systemctl >/dev/null; then systemctl disable "$service"; else update-rc.d "$service" disable; fi
 done
