@@ -30,6 +30,7 @@ restore() {
     rm -f "$clusters"
     # They stay where anything else is in them.
     rmdir -p "${clusters%/*}" 2>/dev/null || :
+    # A stub that somebody has edited counts as the machine's own policy.
     if [ "$(cat "$policy" 2>/dev/null)" = "$stub" ]; then rm "$policy"; fi
     if exists "$policy.found"; then
         if exists "$policy"; then
@@ -41,15 +42,33 @@ restore() {
     fi
 }
 
+maybe_enabled=
+finish() {
+    trap '' HUP INT QUIT PIPE TERM
+    trap - EXIT
+    # We do not disable them here: if apt has installed nothing, a service of that name is the user's own.
+    if [ -n "$maybe_enabled" ]; then
+        # A closed stderr must not prevent the restore.
+        echo "The installation did not finish, so these services may start at the next boot: $maybe_enabled" >&2 || :
+        echo 'Disable those that you do not need, with `systemctl disable NAME`.' >&2 || :
+    fi
+    restore
+}
+
 # An earlier run may have been killed.
 trap '' HUP INT QUIT PIPE TERM
 restore
 
-trap "trap '' HUP INT QUIT PIPE TERM; restore" EXIT
-trap 'exit 130' HUP INT QUIT PIPE TERM
+trap finish EXIT
+# If the signal comes just as the EXIT trap begins, `exit` does not run that trap again.
+trap 'finish; exit 130' HUP INT QUIT PIPE TERM
 if exists "$policy"; then mv "$policy" "$policy.found"; fi
-# On a full disk, `restore` would not recognise the incomplete stub.
-printf '%s\n' "$stub" >"$policy" || { rm -f "$policy"; exit 1; }
+# On a full disk, `restore` would not recognise the incomplete stub. A message before `rm` could end us with SIGPIPE.
+if ! printf '%s\n' "$stub" 2>/dev/null >"$policy"; then
+    rm -f "$policy"
+    echo "Cannot write $policy. Check that its file system is writable and not full." >&2
+    exit 1
+fi
 chmod 755 "$policy"
 mkdir -p "${clusters%/*}"
 echo 'create_main_cluster = false' >"$clusters"
@@ -57,6 +76,8 @@ echo 'create_main_cluster = false' >"$clusters"
 export DEBIAN_FRONTEND=noninteractive TENURE_INSTALLING=1
 # The lists that are there may do where one of the sources does not answer.
 apt-get update 9<&- || echo "the package lists could not be renewed; going on with those that are here"
+# The list has only spaces if no package has a service.
+maybe_enabled=$(echo $2)
 apt-get install --yes --no-install-recommends $1 9<&-
 for service in $2; do
     if command -v systemctl >/dev/null; then
@@ -65,3 +86,4 @@ for service in $2; do
         update-rc.d "$service" disable 9<&-
     fi
 done
+maybe_enabled=

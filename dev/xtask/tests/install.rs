@@ -106,6 +106,16 @@ fn services_are_denied_only_until_the_installation_ends() {
 }
 
 #[test]
+fn an_unfinished_installation_names_the_services_that_may_start_at_the_next_boot() {
+    for (end, warnings) in [("exit 0", 0), ("exit 100", 1), ("kill -TERM $PPID", 1)] {
+        let machine = Machine::with(&Entry::Missing);
+        machine.set_tool("apt-get", &format!("[ $1 = update ] || {end}"));
+        let message = String::from_utf8(machine.install().stderr).unwrap();
+        assert_eq!(message.matches("at the next boot: service").count(), warnings, "{end}: {message}");
+    }
+}
+
+#[test]
 fn the_next_installation_cleans_up_after_a_killed_one() {
     for policy in policies() {
         let machine = Machine::with(&policy);
