@@ -23,6 +23,8 @@ mod compat;
 mod floors;
 mod hosts;
 mod imports;
+#[cfg(all(test, target_os = "linux"))]
+mod install_tests;
 mod kubernetes;
 mod layers;
 mod lint;

@@ -1,5 +1,6 @@
 //! `install.sh` leaves a machine's policy for services as it was. A temporary directory stands for the machine, and scripts for its tools.
-#![cfg(target_os = "linux")]
+//!
+//! This crate must have no `tests` directory: `cargo test` would then replace the running `xtask`, which `ci` starts again.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -36,7 +37,8 @@ struct Machine {
 impl Machine {
     fn with(policy: &Entry) -> Self {
         // The system's temporary directory may be mounted with `noexec`.
-        let machine = Self { root: TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap() };
+        let program = std::env::current_exe().unwrap();
+        let machine = Self { root: TempDir::new_in(program.parent().unwrap()).unwrap() };
         for directory in ["usr/sbin", "etc", "tools"] {
             fs::create_dir_all(machine.path(directory)).unwrap();
         }
@@ -71,7 +73,7 @@ impl Machine {
 
     fn install(&self) -> Output {
         let mut shell = Command::new("sh");
-        shell.args(["-c", include_str!("../src/install.sh"), "install", "server client", "service"]);
+        shell.args(["-c", include_str!("install.sh"), "install", "server client", "service"]);
         shell.arg(self.root.path()).current_dir(&self.root);
         shell.env("PATH", format!("tools:{}", std::env::var("PATH").unwrap()));
         shell.output().unwrap()
