@@ -53,6 +53,7 @@ fn on_a_terminal_the_command_reads_input_and_gets_ctrl_c_once() {
         let mut command = through(&["sh", "-c", "echo $$ > $FOLDER/unshare; exec \"$@\"", "sh"], &tenure);
         let mut terminal = Pty::start(command.env("FOLDER", store.dir.path()));
         terminal.expect("ready");
+        terminal.expect_blocked("sh");
         // Process 1 gets Ctrl-C late. Otherwise a signal that it passed on could merge with the terminal's.
         let signal_first =
             |signal| store.shell(&format!("read p < unshare; kill -{signal} $(cat /proc/$p/task/$p/children)"));

@@ -102,6 +102,7 @@ fn ctrl_c_reaches_the_command_once_and_so_does_an_int_that_only_we_get() {
         "trap 'echo caught' INT; echo ready; read line < /dev/tty; kill -INT $PPID; sleep 0.3; read line < /dev/tty";
     let mut pty = on_terminal(&store, &["run", "x", "--", "bash", "-c", script]);
     pty.expect("ready");
+    pty.expect_blocked("bash");
     pty.type_in("\x03");
     pty.expect("caught");
     std::thread::sleep(Duration::from_millis(300));

@@ -1,6 +1,6 @@
 //! A pseudo-terminal with a process in its own session.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{DirEntry, File, OpenOptions};
 use std::io::{Read, Write};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
@@ -72,6 +72,24 @@ impl Pty {
             let Ok(group) = rustix::termios::tcgetpgrp(&self.master) else { return false };
             let leader = std::fs::read_to_string(format!("/proc/{}/comm", group.as_raw_nonzero()));
             leader.is_ok_and(|leader| leader.trim() == name)
+        });
+    }
+
+    /// Waits until the programs of that name on this terminal are blocked. If a signal reaches a shell just before its `read`
+    /// blocks, the shell runs the trap only after the next input.
+    pub(crate) fn expect_blocked(&self, name: &str) {
+        let session = rustix::termios::tcgetsid(&self.master).expect("the session has begun");
+        let session = session.as_raw_nonzero().to_string();
+        let state_if_ours = |process: DirEntry| {
+            let stat = std::fs::read_to_string(process.path().join("stat")).ok()?;
+            // The name is followed by the state, the parent, the process group and the session.
+            let fields: Vec<_> = stat.split_once(&format!(" ({name}) "))?.1.split(' ').collect();
+            (fields[3] == session).then(|| fields[0].to_owned())
+        };
+        eventually(&format!("{name} is blocked"), || {
+            let processes = std::fs::read_dir("/proc").expect("the processes can be listed");
+            let states: Vec<_> = processes.flatten().filter_map(state_if_ours).collect();
+            !states.is_empty() && states.iter().all(|state| state == "S")
         });
     }
 
