@@ -28,15 +28,16 @@ pub struct RedisProxy {
 impl RedisProxy {
     /// Forwards all commands to that port on 127.0.0.1.
     pub fn to(server: u16) -> Self {
-        Self::by_first_key(vec![server])
+        Self::by_first_key(vec![server], |_| 0)
     }
 
-    /// Hides that the servers on these ports are shards. It sends each command to the server of its first key, and
-    /// refuses no script for its other keys. `SCRIPT` goes to all servers.
-    pub fn by_first_key(servers: Vec<u16>) -> Self {
+    /// Hides that the servers on these ports are shards. It sends each command to the server with the index
+    /// `shard_of(first_key)`, and refuses no script for its other keys. `SCRIPT` goes to all servers, and another command
+    /// without a key to the first.
+    pub fn by_first_key(servers: Vec<u16>, shard_of: fn(&str) -> usize) -> Self {
         let rule: Arc<Mutex<Rule>> = Arc::new(Mutex::new(Box::new(|_| Handling::Forward)));
         let shared_rule = rule.clone();
-        Self { gateway: Gateway::start(move |client| serve(client, &servers, &shared_rule)), rule }
+        Self { gateway: Gateway::start(move |client| serve(client, &servers, shard_of, &shared_rule)), rule }
     }
 
     /// From now on, `rule` gets the words of each command, and decides about it.
@@ -66,7 +67,7 @@ impl std::fmt::Debug for RedisProxy {
     }
 }
 
-fn serve(client: TcpStream, ports: &[u16], rule: &Mutex<Rule>) -> io::Result<()> {
+fn serve(client: TcpStream, ports: &[u16], shard_of: fn(&str) -> usize, rule: &Mutex<Rule>) -> io::Result<()> {
     let mut client = Peer::new(client)?;
     let connect = |port: &u16| Peer::new(TcpStream::connect(("127.0.0.1", *port))?);
     let mut servers = ports.iter().map(connect).collect::<io::Result<Vec<Peer>>>()?;
@@ -79,7 +80,7 @@ fn serve(client: TcpStream, ports: &[u16], rule: &Mutex<Rule>) -> io::Result<()>
             rule.lock().expect("no poison")(&words)
         };
 
-        let shard = shard_of(&words, servers.len());
+        let shard = first_key(&words).map_or(0, |key| shard_of(key));
         if words[0] == "SCRIPT" {
             for other in &mut servers[1..] {
                 other.ask(&command)?;
@@ -98,14 +99,12 @@ fn serve(client: TcpStream, ports: &[u16], rule: &Mutex<Rule>) -> io::Result<()>
     }
 }
 
-/// A command without a key goes to the first shard.
-fn shard_of(words: &[String], shard_count: usize) -> usize {
-    let first_key = match words[0].as_str() {
+fn first_key(words: &[String]) -> Option<&String> {
+    match words[0].as_str() {
         "EVAL" | "EVALSHA" => words.get(3),
         "GET" | "SET" | "DEL" | "PTTL" => words.get(1),
         _ => None,
-    };
-    first_key.map_or(0, |key| key.bytes().map(usize::from).sum::<usize>() % shard_count)
+    }
 }
 
 struct Peer {

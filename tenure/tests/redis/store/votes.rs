@@ -92,8 +92,21 @@ async fn each_vote_has_its_own_call_with_plain_names_with_replicas_without_range
 
 #[tokio::test]
 async fn two_rivals_behind_a_proxy_that_routes_by_the_first_key_never_get_the_same_lock() {
+    let calls_of_last_round = rivals_behind_proxy(|key| key.bytes().map(usize::from).sum::<usize>() % 2).await;
+    assert_eq!(calls_of_last_round, 24, "no vote needs a second round trip");
+}
+
+#[tokio::test]
+async fn neither_do_they_if_the_proxy_routes_by_name_and_so_passes_for_one_server() {
+    let calls_of_last_round = rivals_behind_proxy(|key| usize::from(key == "tenure:{1}" || key == "tenure:{7}")).await;
+    assert!(calls_of_last_round < 24, "the votes were not joined");
+}
+
+/// One client holds 24 locks on two shards, and another asks for them all at once, again and again. Returns how many
+/// calls of a script that has taken at the end.
+async fn rivals_behind_proxy(shard_of: fn(&str) -> usize) -> u64 {
     let servers = [testkit::Redis::start(), testkit::Redis::start()];
-    let proxy = RedisProxy::by_first_key(servers.iter().map(testkit::Redis::port).collect());
+    let proxy = RedisProxy::by_first_key(servers.iter().map(testkit::Redis::port).collect(), shard_of);
     let (holder, rival) = (connect(&proxy.url()).await, connect(&proxy.url()).await);
     let fence = next_fence();
     for (key, op) in each(|n| vote(n, fence)) {
@@ -101,14 +114,28 @@ async fn two_rivals_behind_a_proxy_that_routes_by_the_first_key_never_get_the_sa
     }
     assert!(servers.iter().all(|server| server.command(&["EXISTS", "tenure:{0}", "tenure:{1}"]) == ":1\r\n"));
 
-    let deletes = || servers.iter().map(|server| calls(server, "del")).sum::<u64>();
-    let (deletes_before, mut rounds_after_proof) = (deletes(), 0);
+    let all_calls = |command| servers.iter().map(|server| calls(server, command)).sum::<u64>();
+    let (deletes_before, mut rounds_after_proof, mut calls_of_last_round) = (all_calls("del"), 0, 0);
     until("the rival has tried its proof, and has gone on", async || {
-        rounds_after_proof += u32::from(deletes() > deletes_before);
-        let fence = next_fence();
+        rounds_after_proof += u32::from(all_calls("del") > deletes_before);
+        let (calls_before, fence) = (all_calls("evalsha"), next_fence());
         let answers = outcomes(at_once(&rival, &each(|n| vote(100 + n, fence))).await);
         assert!(answers.iter().all(|outcome| matches!(outcome, Outcome::Busy { .. })), "{answers:?}");
+        calls_of_last_round = all_calls("evalsha") - calls_before;
         rounds_after_proof == 10
+    })
+    .await;
+    calls_of_last_round
+}
+
+#[tokio::test]
+async fn new_locks_need_no_second_call() {
+    let server = testkit::Redis::start();
+    let store = connect(&server.url()).await;
+    until_joined(&store, &server).await;
+    until("votes for new locks are joined", async || {
+        server.command(&["FLUSHALL"]);
+        calls_of_round(&store, &[&server]).await <= 12
     })
     .await;
 }

@@ -117,7 +117,7 @@ fn a_record_of_a_shortcut_is_the_same_after_the_server_has_unpacked_and_packed_i
     let vote = Op::Acquire(Acquire { meta: vec![0xff; 300].into(), ..proposal(1, START) });
     let its_return = Op::Release(Release { fence: START, ..Release::new(RequestId::new(1)) });
     for (op, holders) in [(vote, 1), (its_return, 0)] {
-        let command = with_script(&sha, &votes::command(&[(&lock(0), &op)], &clock(0), INBOX));
+        let command = with_script(&sha, &votes::commands(&[(&lock(0), &op)], &clock(0), INBOX)[0]);
         let (answer, left_ms, ..): Recorded = command.query(&mut connection).unwrap();
         assert!(matches!(answer, Value::Int(_)), "no shortcut: {answer:?}");
 
@@ -156,9 +156,17 @@ fn run(server: Server, story: &Story, source: &str, sent: Sent) -> (Vec<Done>, R
     let (mut all_done, mut reached, mut expiries) = (Vec::new(), Reached::new(), BTreeMap::new());
     for batch in &story.batches {
         let is_joined = sent == Sent::InBatches && batch.kind != Kind::Others;
+        let mut calls = commands(batch, is_joined);
+        if is_joined {
+            for set in calls.drain(..calls.len() - 1) {
+                // A full server refuses it. Otherwise its key must not expire during the test.
+                let Some(Arg::Simple(lock)) = set.args_iter().nth(1) else { unreachable!("it has a key") };
+                let _ = redis::pipe().add_command(set.clone()).expire(lock, 3_600).exec(&mut user);
+            }
+        }
         let mut pipeline = redis::pipe();
-        for command in commands(batch, is_joined) {
-            pipeline.add_command(with_script(&sha, &command));
+        for call in calls {
+            pipeline.add_command(with_script(&sha, &call));
         }
 
         let mut done = Done::default();
@@ -171,7 +179,12 @@ fn run(server: Server, story: &Story, source: &str, sent: Sent) -> (Vec<Done>, R
             done.published += &published;
             expiries.extend(changed_expiries);
         }
-        for ((_, op), answer) in batch.ops.iter().zip(answers) {
+        for (((_, op), mut answer), alone) in batch.ops.iter().zip(answers).zip(commands(batch, false)) {
+            if answer == Value::Nil {
+                // The batch has missed the key, so the client sends the operation again.
+                assert!(batch.kind == Kind::Returns || server == Server::Full, "{batch:?}");
+                (answer, ..) = with_script(&sha, &alone).query::<Recorded>(&mut user).unwrap();
+            }
             done.replies.push(match answer {
                 Value::Int(now) if is_joined => {
                     *reached.entry(batch.kind).or_default() += 1;
@@ -208,7 +221,7 @@ fn commands(batch: &Batch, is_joined: bool) -> Vec<Cmd> {
     let ops: Vec<(&str, &Op)> = locks.iter().zip(&batch.ops).map(|(lock, (_, op))| (lock.as_str(), op)).collect();
     if is_joined {
         assert!(ops.iter().all(|(_, op)| votes::is_vote(op)));
-        vec![votes::command(&ops, &clock, &batch.inbox)]
+        votes::commands(&ops, &clock, &batch.inbox)
     } else {
         ops.iter().map(|(lock, op)| script::command(lock, Some(&clock), op, &batch.inbox)).collect()
     }

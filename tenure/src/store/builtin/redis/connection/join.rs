@@ -39,7 +39,7 @@ pub(super) enum Tasks<T> {
     One(T),
     /// Each has its own `SET`, and they share a tick.
     Tick(Vec<T>),
-    /// They share a call of the script.
+    /// They share a call of the script, whose reply is the last one.
     Call(Vec<T>),
 }
 
@@ -95,7 +95,7 @@ impl<T> Batch<T> {
         });
         self.proposals.drain_in_groups(LOCKS_PER_CALL, Tasks::Call, |proposals, tasks| {
             vote::write_proposals(proposals, out);
-            expect_replies(1, tasks);
+            expect_replies(proposals.len(), tasks);
         });
         self.returns.drain_in_groups(LOCKS_PER_CALL, Tasks::Call, |votes, tasks| {
             vote::write_returns(votes, out);

@@ -1,22 +1,23 @@
 //! Finds out whether a connection leads to one server, and not to a proxy that hides shards.
 //!
-//! Such a proxy sends a script to the shard of its first key. A batch of votes would miss there the keys of other
-//! shards, and grant locks that are held. So votes only share calls after a *proof*: we write a new key, and calls with
-//! many different first keys must all see it. No lock waits for that.
+//! Such a proxy sends a script to the shard of its first key. The votes for locks of other shards would then need a second
+//! round trip, for which a quorum has no time. So votes only share calls after a *proof*: we write a new key, and calls
+//! with many different first keys must all see it. No lock waits for that.
+//!
+//! A proxy that routes by name passes the proof. The empty records of `vote.rs` keep a batch safe there.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use redis::{Cmd, Value};
 
-use super::role::Identity;
 use super::socket::Socket;
 use crate::base::env::{Env, Moment, NEVER};
 use crate::store::builtin::redis::keys::Keys;
 use crate::store::builtin::redis::scripts::SEES;
 
-/// How many calls must see the key. A proxy whose largest shard has 90 % of the keys passes about once in a million times.
-const CALLS: usize = 128;
+/// How many calls must see the key.
+const CALLS: usize = 32;
 /// How long a proof is valid. A proxy may get further shards without closing its connections.
 const VALID_FOR: Duration = Duration::from_secs(10);
 /// The time from one attempt to the next, while the connection is busy.
@@ -24,19 +25,14 @@ const REPEAT_AFTER: Duration = Duration::from_secs(5);
 /// The key is deleted at once, unless the connection ends first.
 const KEY_TTL_MILLIS: u32 = 60_000;
 
-/// What is known about one connection. Both fields are [`Moment`]s.
+/// The state of the proof for one connection. Both fields are [`Moment`]s.
+#[derive(Default)]
 pub(crate) struct OneServer {
     proved_until: AtomicU64,
     next_attempt: AtomicU64,
 }
 
 impl OneServer {
-    /// Nothing is proved yet. A proxy that does not even claim to be a single server gets no attempt.
-    pub(crate) fn unproved(identity: &Identity) -> Self {
-        let Moment(next_attempt) = if identity.claims_to_be_one_server() { Moment::default() } else { NEVER };
-        Self { proved_until: AtomicU64::new(0), next_attempt: AtomicU64::new(next_attempt) }
-    }
-
     pub(crate) fn is_proved(&self, now: Moment) -> bool {
         now < Moment(self.proved_until.load(Relaxed))
     }

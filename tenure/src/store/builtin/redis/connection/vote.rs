@@ -1,9 +1,14 @@
 //! The commands by which a quorum asks a node for its vote, and returns that vote. `scripts/votes.lua` answers them.
 //!
 //! ```text
+//!   SET lock empty_record NX PX ms                    for each lock but the first
 //!   EVALSHA sha key_count locks… clock votes   inbox  for each lock: id fence ttl queue_ttl retention size meta
 //!   EVALSHA sha key_count locks… clock returns ''     for each lock: id fence
 //! ```
+//!
+//! A proxy may send a call to the shard of its first key. There, a lock that another shard holds would look free. So the
+//! script leaves out each further lock whose key it misses. The `SET` goes to the lock's own shard, and gives a new lock
+//! its key there.
 
 use std::sync::Arc;
 
@@ -12,6 +17,12 @@ use bytes::Bytes;
 use super::words::Words;
 use crate::store::builtin::redis::keys::{LockKeys, REQUEST_LENGTH};
 use crate::store::builtin::redis::scripts::LOCK;
+
+/// A record without entries and without a fence, in MessagePack. The rule treats it like a missing key.
+const EMPTY_RECORD: &[u8] =
+    b"t=\x86\xa5fence\xcf\0\0\0\0\0\0\0\0\xa5limit\0\xa9retention\0\xa5queue\x90\xaatombstones\x90\xa7holders\x90";
+/// The call replaces an empty record at once, unless it fails.
+const EMPTY_RECORD_TTL_MILLIS: &str = "10000";
 
 /// A node's vote for a request, under the fence that the client has proposed.
 pub(crate) struct Vote {
@@ -30,8 +41,19 @@ pub(crate) struct Proposal {
     pub(crate) meta: Bytes,
 }
 
-/// Writes one command for all these proposals, which must have the same clock and the same inbox.
+/// Writes as many commands as there are proposals. The last one is the call, which answers them all. They must have the
+/// same clock and the same inbox.
 pub(crate) fn write_proposals(proposals: &[Proposal], out: &mut impl Words) {
+    for proposal in &proposals[1..] {
+        out.command(6);
+        out.word("SET");
+        out.word(&proposal.vote.keys.lock);
+        out.word(EMPTY_RECORD);
+        out.word("NX");
+        out.word("PX");
+        out.word(EMPTY_RECORD_TTL_MILLIS);
+    }
+
     begin_call(proposals.iter().map(|proposal| &proposal.vote), "votes", &proposals[0].inbox, out);
     for Proposal { vote, ttl_millis, queue_ttl_millis, retention_millis, meta, .. } in proposals {
         let numbers = [vote.fence, *ttl_millis, *queue_ttl_millis, *retention_millis].map(u64::to_be_bytes);

@@ -55,12 +55,13 @@ pub fn short_reply(op: &Op, now: Micros) -> Reply {
     Reply { outcome, now }
 }
 
-/// The one command for these operations on their locks. All must ask for votes, or all must return them.
+/// The commands for these operations on their locks. All must ask for votes, or all must return them.
 #[cfg(feature = "internals")]
-pub fn command(ops: &[(&str, &Op)], clock: &str, inbox: &str) -> redis::Cmd {
+pub fn commands(ops: &[(&str, &Op)], clock: &str, inbox: &str) -> Vec<redis::Cmd> {
     use crate::store::builtin::redis::connection::vote;
 
-    let (mut proposals, mut returns, mut commands) = (Vec::new(), Vec::new(), Vec::new());
+    let mut proposals = Vec::new();
+    let mut returns = Vec::new();
     for (lock, op) in ops {
         let keys = LockKeys { lock: (*lock).to_owned(), clock: clock.into(), slot: 0, hash: 0 };
         match part(keys, op, &inbox.into()) {
@@ -69,10 +70,12 @@ pub fn command(ops: &[(&str, &Op)], clock: &str, inbox: &str) -> redis::Cmd {
             Part::Take(_) | Part::Call(_) => unreachable!("the part of a vote"),
         }
     }
+
+    let mut commands = Vec::new();
     match (&proposals[..], &returns[..]) {
         (_, []) => vote::write_proposals(&proposals, &mut commands),
         ([], _) => vote::write_returns(&returns, &mut commands),
         _ => unreachable!("the two kinds share no call"),
     }
-    commands.remove(0)
+    commands
 }

@@ -2,7 +2,7 @@
 -- `connection/join.rs` makes the batches, and `votes.lua` and `joined.lua` answer them.
 --
 -- Takes   apply, the function that all earlier fragments form
--- Gives   kind, apply_in_batch, and faster names for some globals
+-- Gives   kind, apply_in_batch, may_be_elsewhere, and faster names for some globals
 --
 -- In a batch, each lock gets the reply of `apply`, or an error as a string, because some clients take an error in an
 -- array for that of the call.
@@ -12,6 +12,13 @@ if kind ~= 'joined' and kind ~= 'votes' and kind ~= 'returns' then return apply(
 
 local ID_SIZE = #'t:' + 32
 local keys, args, try_call, find, sub = KEYS, ARGV, redis.pcall, string.find, string.sub
+
+-- Whether another shard may have the n-th lock, because a proxy may have sent the call to the shard of its first key. The
+-- reply for such a lock is `false`, and the client sends its operation again, alone.
+local function may_be_elsewhere(n)
+  local NO_KEY = -2
+  return n > 1 and try_call('PTTL', keys[n]) == NO_KEY
+end
 
 -- Returns the reply for one lock. On a replica it returns no reply, but an error for the whole call: that server has
 -- changed none of the locks, and the client has to leave it.

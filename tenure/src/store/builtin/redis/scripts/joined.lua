@@ -1,7 +1,7 @@
 
 -- A batch of renewals and releases.
 --
--- Takes   batch.lua   apply_in_batch, ID_SIZE, keys, args, try_call, find, sub
+-- Takes   batch.lua   apply_in_batch, may_be_elsewhere, ID_SIZE, keys, args, try_call, find, sub
 --
 --   KEYS   the locks, and the clocks that they share
 --   ARGV   joined  count  a head for each lock  a ttl for each renewal
@@ -11,7 +11,6 @@
 
 -- The offsets of the last bytes of 'id ' and 'id 1700000000000-999 '. Redis is slow to format a number.
 local RELEASE_HEAD_LAST, RENEWAL_HEAD_LAST = '34', '52'
-local NO_KEY = -2
 
 -- Redis 7.0 added both this function and the option GT.
 local has_gt = redis.acl_check_cmd
@@ -41,8 +40,7 @@ for n = 1, count do
 
   if reply then
     replies[n] = reply
-  elseif n > 1 and try_call('PTTL', key) == NO_KEY then
-    -- A proxy may have sent the call to the shard of its first key. The client sends this operation again, alone.
+  elseif may_be_elsewhere(n) then
     replies[n] = false
   else
     local id = sub(head, 1, ID_SIZE)

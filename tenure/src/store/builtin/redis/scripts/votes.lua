@@ -2,9 +2,9 @@
 -- of such votes, which are releases without a tombstone. Two shortcuts serve a free lock and its only holder. They store
 -- and answer the same as the rule, which gets all other operations. They may accept a damaged record that the rule refuses.
 --
--- **Only for a server that has all the keys**: see `connection/one_server.rs`. A missing key counts as a free lock here.
+-- **Only the first lock counts as free if its key is missing**: see `connection/vote.rs`.
 --
--- Takes   batch.lua   kind, apply_in_batch, ID_SIZE, keys, args, try_call, find, sub
+-- Takes   batch.lua   kind, apply_in_batch, may_be_elsewhere, ID_SIZE, keys, args, try_call, find, sub
 --
 --   KEYS   the locks, and their clock
 --   ARGV   votes    inbox  for each lock: id fence ttl queue_ttl retention size_of_meta meta
@@ -134,18 +134,21 @@ if kind ~= 'joined' then
 
     -- For a key of another type this is the server's error, a table.
     local value = try_call('GETRANGE', key, '0', PREFIX_LAST)
-    local written = type(value) == 'string' and shortcut(key, value, request, id, fence, fence_bytes)
+    local is_left_out = value == '' and may_be_elsewhere(n)
+    local written = not is_left_out and type(value) == 'string' and shortcut(key, value, request, id, fence, fence_bytes)
 
-    local answer, refusal = now, nil
-    if not (written and written.ok) then
+    if is_left_out then
+      answers[n] = false
+    elseif written and written.ok then
+      answers[n] = now
+    else
       local op = operation(request, id, format('%.0f-%d', math.floor(fence / 1000), fence % 1000))
       if count == 1 then return apply(keys, op) end
-      answer, refusal = apply_in_batch({ key, keys[count + 1] }, op)
+      local answer, refusal = apply_in_batch({ key, keys[count + 1] }, op)
       if refusal then return refusal end
+      answers[n] = answer
     end
-    if count == 1 then return answer end
-    answers[n] = answer
   end
+  if count == 1 then return answers[1] end
   return answers
 end
-

@@ -406,7 +406,9 @@ impl Ready<'_> {
         let one_server = &self.session.one_server;
         let now = env.now();
         if one_server.is_attempt_due(now) && !self.is_quiet() && one_server.claim_attempt(now) {
-            let (session, keys, env) = (self.session.clone(), keys.clone(), env.clone());
+            let session = self.session.clone();
+            let keys = keys.clone();
+            let env = env.clone();
             Executor::OwnThread.spawn(async move { session.one_server.attempt(&session.socket, &keys, &env).await });
         }
         one_server.is_proved(now)
