@@ -8,12 +8,13 @@
 //! ending.
 
 use std::cell::Cell;
-use std::future::{pending, poll_fn};
+use std::future::pending;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::pin::pin;
+use std::pin::Pin;
 use std::sync::OnceLock;
 use std::sync::mpsc::{SyncSender, sync_channel};
+use std::task::{Context, Poll};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -97,17 +98,8 @@ impl Executor {
     ///
     /// Use it for a future that the caller begins, and that a task of this executor may have to finish. When that task
     /// takes over, the caller's runtime may be blocked or have ended, and timers of that runtime would not fire.
-    pub(crate) async fn with_own_timers<F: Future>(self, future: F) -> F::Output {
-        let is_in_executor_already = self == Self::Caller || IS_OWN_THREAD.get();
-        // If tenure's thread cannot start, the future stays in the caller's runtime.
-        let runtime_to_enter = if is_in_executor_already { None } else { own_runtime().ok() };
-
-        let mut future = pin!(future);
-        poll_fn(|context| {
-            let _entered = runtime_to_enter.map(Handle::enter);
-            future.as_mut().poll(context)
-        })
-        .await
+    pub(crate) fn with_own_timers<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
+        WithOwnTimers { future, executor: self }
     }
 
     /// Runs `work` on this executor, and returns its result.
@@ -127,6 +119,28 @@ impl Executor {
         let (task, result) = split_into_task_and_result(Trace::with_current_subscriber(work));
         own_runtime()?.spawn(task.boxed());
         result.await
+    }
+}
+
+pin_project_lite::pin_project! {
+    /// An `async fn` would have room for `future` twice, and a quorum boxes this for each operation at each node.
+    struct WithOwnTimers<F> {
+        #[pin]
+        future: F,
+        executor: Executor,
+    }
+}
+
+impl<F: Future> Future for WithOwnTimers<F> {
+    type Output = F::Output;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        let is_in_executor_already = self.executor == Executor::Caller || IS_OWN_THREAD.get();
+        // If tenure's thread cannot start, the future stays in the caller's runtime.
+        let runtime_to_enter = if is_in_executor_already { None } else { own_runtime().ok() };
+
+        let _entered = runtime_to_enter.map(Handle::enter);
+        self.project().future.poll(context)
     }
 }
 
@@ -370,7 +384,7 @@ fn a_busy_thread_gives_every_second_turn_to_the_tasks_from_other_threads() {
     let busy_turns = std::sync::Arc::new(Mutex::new(0));
     let counter = busy_turns.clone();
     // This task wakes itself, so the thread always has work of its own.
-    runtime.spawn(poll_fn(move |context| {
+    runtime.spawn(std::future::poll_fn(move |context| {
         *counter.lock() += 1;
         context.waker().wake_by_ref();
         std::task::Poll::<()>::Pending

@@ -52,10 +52,9 @@ impl Voters {
 
     /// The largest value that enough nodes of each group have at least; `None` where too few have one.
     pub fn agreed_value(&self, value_at: impl Fn(usize) -> Option<u64>) -> Option<u64> {
-        let mut values: Vec<u64> = self.nodes().into_iter().filter_map(&value_at).collect();
-        values.sort_unstable();
+        let values = self.groups().iter().flat_map(|group| &group.members).filter_map(|node| value_at(*node));
         let enough_have_at_least = |least: u64| self.agree(|node| value_at(node).is_some_and(|value| value >= least));
-        values.into_iter().rev().find(|value| enough_have_at_least(*value))
+        values.filter(|value| enough_have_at_least(*value)).max()
     }
 
     /// Every node, once.

@@ -39,10 +39,11 @@ fn frequent_value(bytes: &[u8]) -> Option<(Value, &[u8])> {
     Some((Value::Array(values), rest))
 }
 
-/// Reads `OK`, a number or a string.
+/// Reads `OK`, nil, a number or a string.
 fn scalar(bytes: &[u8]) -> Option<(Value, &[u8])> {
     match bytes {
         [b'+', rest @ ..] => Some((Value::Okay, rest.strip_prefix(b"OK\r\n")?)),
+        [b'_', rest @ ..] | [b'$', b'-', b'1', rest @ ..] => Some((Value::Nil, rest.strip_prefix(LINE_END)?)),
         [b':', b'-', rest @ ..] => unsigned_line(rest).map(|(number, rest)| (Value::Int(-number), rest)),
         [b':', rest @ ..] => unsigned_line(rest).map(|(number, rest)| (Value::Int(number), rest)),
         [b'$', rest @ ..] => {
