@@ -184,4 +184,21 @@ mod tests {
         super::builder().build().unwrap().close().await;
         assert_eq!(clock.now() - start, Duration::ZERO);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn close_waits_for_a_slow_callback_and_takes_no_time() {
+        let (report, handled) = mpsc::channel();
+        let slow_callback = move |event: &crate::Event| {
+            let (_sender, never) = mpsc::channel::<()>();
+            let _ = never.recv_timeout(Duration::from_millis(50));
+            report.send(event.clone()).unwrap();
+        };
+        let client = super::builder().on_event(slow_callback).build().unwrap();
+        client.lock("a").await.unwrap().release().await.unwrap();
+
+        let clock = Env::simulated(0);
+        let start = clock.now();
+        client.close().await;
+        assert_eq!((clock.now() - start, handled.try_iter().count()), (Duration::ZERO, 2));
+    }
 }

@@ -6,6 +6,7 @@ use tracing::Level;
 
 use crate::base::env::{self, Moment};
 use crate::base::key::Key;
+use crate::base::one_line::OneLine;
 use crate::base::sync::Mutex;
 use crate::hold::holds::Holds;
 
@@ -41,6 +42,6 @@ impl LongWaits {
             line += ". Further long waits of this minute are not logged";
         }
         let key = key.clone();
-        env::log(Level::WARN, move || tracing::warn!(target: "tenure", lock = key.as_str(), "{line}"));
+        env::log(Level::WARN, move || tracing::warn!(target: "tenure", lock = key.as_str(), "{}", OneLine(line)));
     }
 }

@@ -21,7 +21,6 @@
 //! | the client is closed; the release of a lease got no reply | `closing.rs`, `unanswered.rs` |
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::acquire::closing::Closing;
 use crate::acquire::local_queue::LocalQueue;
@@ -47,9 +46,6 @@ mod unanswered;
 mod verdict;
 pub(crate) mod wait;
 pub(crate) mod wait_limits;
-
-/// How long `close` waits for the log and the `on_event` callback, which may block for ever.
-const EVENTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state that the locks and guards of one client share.
 #[derive(Debug)]
@@ -115,8 +111,7 @@ impl ClientCore {
         self.closing.until_finished(&self.store.env).await;
         releasing::all_released(&self.holds).await;
         self.store.close().await;
-        let env = &self.store.env;
-        env.timeout(EVENTS_TIMEOUT, self.store.telemetry.until_events_are_handled(env)).await;
+        self.store.telemetry.until_events_are_handled(&self.store.env).await;
     }
 }
 

@@ -12,6 +12,7 @@ use crate::base::env;
 use crate::base::error::ErrorKind;
 use crate::base::key::Key;
 use crate::base::loss::{BrokenBy, Loss};
+use crate::base::one_line::OneLine;
 use crate::record::Txid;
 
 /// Something that happened to a lock of this client, or to a node of its store.
@@ -234,9 +235,9 @@ impl Event {
         // `env::log` may write the line later and on another thread, so its closure needs a copy.
         let event = self.clone();
         if is_warning {
-            env::log(Level::WARN, move || tracing::warn!(target: "tenure", lock = event.lock(), "{event}"));
+            env::log(Level::WARN, move || tracing::warn!(target: "tenure", lock = event.lock(), "{}", OneLine(&event)));
         } else {
-            env::log(Level::DEBUG, move || tracing::debug!(target: "tenure", "{event}"));
+            env::log(Level::DEBUG, move || tracing::debug!(target: "tenure", "{}", OneLine(event)));
         }
     }
 }

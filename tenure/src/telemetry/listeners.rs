@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{SyncSender, sync_channel};
+use std::time::Duration;
 
 use tokio::sync::{broadcast, watch};
 
@@ -12,10 +13,13 @@ use crate::base::env::{self, Env, Trace};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::loss::BrokenBy;
+use crate::base::one_line::OneLine;
 use crate::telemetry::event::{Callback, Event, EventKind, Events};
 
 /// How many events may wait for the slowest reader, and for the callback.
 const MOST_QUEUED_EVENTS: usize = 1024;
+/// How long `close` waits for the log and the callback, which may block for ever.
+const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
 /// The readers and the callback of one client.
 pub(super) struct Listeners {
@@ -70,8 +74,12 @@ impl Listeners {
         }
     }
 
-    /// Completes when all events so far are in the log, and the callback has returned for them.
+    /// Completes when all events so far are in the log, and the callback has returned for them, or after [`LONGEST_WAIT`].
     pub(super) async fn until_handled(&self, env: &Env) {
+        env.timeout(LONGEST_WAIT, self.until_handled_without_limit(env)).await;
+    }
+
+    async fn until_handled_without_limit(&self, env: &Env) {
         // A simulated client does not work on tenure's thread, so the log's queue has none of its events. Its paused
         // clock would jump while it waited for another thread.
         if !env.is_simulated() {
@@ -79,6 +87,7 @@ impl Listeners {
         }
         if let Some(queue) = &self.callback {
             let queued = queue.queued.load(Relaxed);
+            let _clock_is_still = env.is_simulated().then(keep_paused_clock_still);
             // The wait only fails if the callback's thread has ended, and then there is nothing to wait for.
             let _ = queue.handled.clone().wait_for(|handled| *handled >= queued).await;
         }
@@ -89,6 +98,14 @@ impl fmt::Debug for Listeners {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Listeners").finish_non_exhaustive()
     }
+}
+
+/// Keeps tokio from advancing a paused clock until the result is dropped, but no longer than [`LONGEST_WAIT`] of real time.
+/// tokio only does that for a blocking task of its own.
+fn keep_paused_clock_still() -> SyncSender<()> {
+    let (sender, receiver) = sync_channel(0);
+    tokio::task::spawn_blocking(move || receiver.recv_timeout(LONGEST_WAIT));
+    sender
 }
 
 /// The events on their way to the callback's thread.
@@ -139,6 +156,7 @@ fn call_catching_panic(callback: &Callback, event: &Event, trace: &Trace) {
     let has_panicked = catch_unwind(AssertUnwindSafe(call_in_scope)).is_err();
     if has_panicked {
         let lock = event.lock();
+        let event = OneLine(event);
         trace.in_scope(|| tracing::warn!(target: "tenure", lock, "the on_event callback panicked at: {event}"));
     }
 }

@@ -158,7 +158,8 @@ impl Telemetry {
         self.listeners.subscribe()
     }
 
-    /// Completes when all events so far are in the log, and the `on_event` callback has returned for them.
+    /// Completes when all events so far are in the log, and the `on_event` callback has returned for them. It
+    /// has a time limit.
     pub(crate) async fn until_events_are_handled(&self, env: &Env) {
         self.listeners.until_handled(env).await;
     }

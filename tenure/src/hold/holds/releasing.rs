@@ -15,6 +15,7 @@ use crate::base::backoff::Backoff;
 use crate::base::env::{self, Moment, Trace};
 use crate::base::error::Result;
 use crate::base::loss::Loss;
+use crate::base::one_line::OneLine;
 use crate::hold::hold::Hold;
 use crate::record::{Outcome, Reply, Role};
 use crate::store::attempt::{self, Plan, Purpose};
@@ -243,7 +244,7 @@ fn warn_of_lost_kept_hold(hold: &Hold) {
         "{key}: the store no longer had this lock, which the client had kept for its next task. It was broken, or the \
          store lost data, so earlier guards may have worked beside another holder{broken_by}"
     );
-    env::log(Level::WARN, move || tracing::warn!(target: "tenure", lock = key.as_str(), "{line}"));
+    env::log(Level::WARN, move || tracing::warn!(target: "tenure", lock = key.as_str(), "{}", OneLine(line)));
 }
 
 /// Whether the answer to the only release shows that the hold was lost. An answer after the deadline proves nothing,

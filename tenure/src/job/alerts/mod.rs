@@ -31,6 +31,7 @@ use super::time::clock::{Clock, MAX_SKEW};
 use crate::base::env::{Env, Moment};
 use crate::base::error::Result;
 use crate::base::key::Key;
+use crate::base::one_line::OneLine;
 use crate::base::system::host_name;
 use crate::client::client::Client;
 use crate::record::Micros;
@@ -184,7 +185,7 @@ impl Alerts {
     /// Writes all alerts that are due to the program's log.
     pub(super) async fn log(&self) {
         while let Ok(Some(alert)) = self.next().await {
-            tracing::error!(lock = self.key.as_str(), "{}", alert.message.as_ref().unwrap_or(&alert.cause));
+            tracing::error!(lock = self.key.as_str(), "{}", OneLine(alert.message.as_ref().unwrap_or(&alert.cause)));
             let has_succeeded = true;
             self.settle(&alert, has_succeeded).await;
         }

@@ -14,6 +14,7 @@ use super::slot::{NotBegun, Slot};
 use crate::base::duration::text;
 use crate::base::error::{Error, Result};
 use crate::base::loss::Loss;
+use crate::base::one_line::OneLine;
 use crate::client::guard::Guard;
 use crate::leader::panics::panicked;
 use crate::leader::work::{WorkError, with_causes};
@@ -73,7 +74,7 @@ where
     let error = end.cause(&guard, max_hold);
     if let Some(error) = &error {
         tracing::warn!(
-            target: LOG_TARGET, lock = guard.name(), attempt = attempt.number(), %error,
+            target: LOG_TARGET, lock = guard.name(), attempt = attempt.number(), error = %OneLine(error),
             "the job failed, and {}", what_follows(&attempt)
         );
     }

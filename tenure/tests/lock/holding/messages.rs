@@ -134,3 +134,17 @@ async fn a_release_that_was_given_up_does_not_claim_that_the_lock_was_gone() {
     };
     assert!(released.ends_with(", but the store did not confirm that we still held it"), "{released}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_name_of_a_lock_cannot_forge_a_line_of_the_log() {
+    let (warnings, _subscriber) = Warnings::collect();
+    let (client, store) = client();
+    let name = "a\nb\u{1b}[2J";
+    let guard = client.lock(name).await.unwrap();
+    operator(&store).break_lock(name).await.unwrap();
+    guard.lost().await;
+
+    let warning = warnings.with("lost with fence").concat();
+    assert!(warning.starts_with(r"a\nb\u{1b}[2J: lost"), "{warning}");
+    assert_names_the_operator(&warning);
+}

@@ -1,0 +1,19 @@
+//! Text for a line of the log. A name may come from a user or from the store, and must not forge further lines.
+
+use std::fmt::{self, Display, Write};
+
+/// Prints a text with its control characters escaped, as `\n` and `\u{1b}`.
+pub(crate) struct OneLine<T>(pub(crate) T);
+
+impl<T: Display> Display for OneLine<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for character in self.0.to_string().chars() {
+            if character.is_control() {
+                write!(f, "{}", character.escape_debug())?;
+            } else {
+                f.write_char(character)?;
+            }
+        }
+        Ok(())
+    }
+}
