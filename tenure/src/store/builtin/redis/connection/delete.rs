@@ -39,14 +39,14 @@ impl ConditionalDelete {
     pub(crate) fn for_server(server: &Identity) -> Self {
         let version: Vec<u32> = server.version.split('.').map_while(|number| number.parse().ok()).collect();
         // Valkey has `DELIFEQ` since 9.0, and Redis has `DELEX` since 8.4.
-        let first_version_with_command = if server.is_valkey { vec![9, 0] } else { vec![8, 4] };
+        let first_version_with_command = if server.is_valkey() { vec![9, 0] } else { vec![8, 4] };
         let has_command = version >= first_version_with_command;
 
         let mut table = Vec::new();
         if has_command {
             table.resize_with(ENTRIES, Mutex::default);
         }
-        Self { is_valkey: server.is_valkey, is_usable: AtomicBool::new(has_command), table }
+        Self { is_valkey: server.is_valkey(), is_usable: AtomicBool::new(has_command), table }
     }
 
     pub(crate) fn is_usable(&self) -> bool {

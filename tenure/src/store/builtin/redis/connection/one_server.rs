@@ -4,13 +4,14 @@
 //! round trip, for which a quorum has no time. So votes only share calls after a *proof*: we write a new key, and calls
 //! with many different first keys must all see it. No lock waits for that.
 //!
-//! A proxy that routes by name passes the proof. The empty records of `vote.rs` keep a batch safe there.
+//! A proxy that routes by name passes the proof. So the script does not rely on it: see `vote.rs`.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use redis::{Cmd, Value};
 
+use super::role::Identity;
 use super::socket::Socket;
 use crate::base::env::{Env, Moment, NEVER};
 use crate::store::builtin::redis::keys::Keys;
@@ -26,13 +27,18 @@ const REPEAT_AFTER: Duration = Duration::from_secs(5);
 const KEY_TTL_MILLIS: u32 = 60_000;
 
 /// The state of the proof for one connection. Both fields are [`Moment`]s.
-#[derive(Default)]
 pub(crate) struct OneServer {
     proved_until: AtomicU64,
     next_attempt: AtomicU64,
 }
 
 impl OneServer {
+    /// Nothing is proved yet. A proxy that does not even claim to be a single server gets no attempt.
+    pub(crate) fn unproved(identity: &Identity) -> Self {
+        let Moment(next_attempt) = if identity.claims_to_be_one_server() { Moment::default() } else { NEVER };
+        Self { proved_until: AtomicU64::new(0), next_attempt: AtomicU64::new(next_attempt) }
+    }
+
     pub(crate) fn is_proved(&self, now: Moment) -> bool {
         now < Moment(self.proved_until.load(Relaxed))
     }
@@ -76,4 +82,20 @@ fn commands(keys: &Keys, env: &Env) -> Vec<Cmd> {
     }
     commands.push(redis::cmd("DEL").arg(&new_key).take());
     commands
+}
+
+#[cfg(test)]
+#[test]
+fn only_a_server_that_calls_itself_a_single_redis_or_valkey_gets_an_attempt() {
+    let text = |text: &str| Value::BulkString(text.into());
+    for (server, mode, gets_attempt) in [
+        ("redis", "standalone", true),
+        ("valkey", "standalone", true),
+        ("redis", "cluster", false),
+        ("envoy-redis-proxy", "standalone", false),
+    ] {
+        let hello = Value::Map(vec![(text("server"), text(server)), (text("mode"), text(mode))]);
+        let one_server = OneServer::unproved(&Identity::of(&hello));
+        assert_eq!(one_server.claim_attempt(Moment(1)), gets_attempt, "{server} {mode}");
+    }
 }

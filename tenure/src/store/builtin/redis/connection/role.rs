@@ -20,8 +20,8 @@ const PERIOD_IF_UNKNOWN: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Identity {
     pub(crate) version: String,
-    /// The version is one of Valkey. Only `HELLO` says so: in `INFO`, Valkey gives a version of Redis.
-    pub(crate) is_valkey: bool,
+    /// `redis`, `valkey` or the name of a proxy. Only `HELLO` tells it: in `INFO`, Valkey gives a version of Redis.
+    program: String,
     /// `standalone`, `cluster` or `sentinel`.
     pub(crate) mode: String,
     pub(crate) is_replica: bool,
@@ -40,7 +40,7 @@ impl Identity {
         };
         Self {
             version: field("version"),
-            is_valkey: field("server") == "valkey",
+            program: field("server"),
             mode: field("mode"),
             is_replica: is_replica(&field("role")),
         }
@@ -62,11 +62,21 @@ impl Identity {
 
         Self {
             version: field(&["redis_version"]).to_owned(),
-            is_valkey: false,
+            program: String::new(),
             // Valkey 8 and later call this field `server_mode`.
             mode: field(&["redis_mode", "server_mode"]).to_owned(),
             is_replica: is_replica(field(&["role"])),
         }
+    }
+
+    /// Whether the version is one of Valkey.
+    pub(crate) fn is_valkey(&self) -> bool {
+        self.program == "valkey"
+    }
+
+    /// Envoy calls itself standalone too, but under its own name. It can route by the beginning of a lock's name.
+    pub(crate) fn claims_to_be_one_server(&self) -> bool {
+        self.mode == "standalone" && matches!(self.program.as_str(), "redis" | "valkey" | "")
     }
 
     /// Refuses a server that can store no locks. `name` is its address.

@@ -132,10 +132,11 @@ if kind ~= 'joined' then
     local id, fence_bytes = sub(request, 1, ID_SIZE), sub(request, FENCE_AT, TIMES_AT - 1)
     local fence = read(NUMBER, fence_bytes)
 
-    -- For a key of another type this is the server's error, a table.
+    -- For a key of another type, or without the right, this is the server's error, a table.
     local value = try_call('GETRANGE', key, '0', PREFIX_LAST)
-    local is_left_out = value == '' and may_be_elsewhere(n)
-    local written = not is_left_out and type(value) == 'string' and shortcut(key, value, request, id, fence, fence_bytes)
+    local is_read = type(value) == 'string'
+    local is_left_out = (value == '' or not is_read) and may_be_elsewhere(n)
+    local written = is_read and not is_left_out and shortcut(key, value, request, id, fence, fence_bytes)
 
     if is_left_out then
       answers[n] = false

@@ -109,6 +109,7 @@ impl SessionAttempt {
             }
 
             let conditional_delete = ConditionalDelete::for_server(&identity);
+            let one_server = OneServer::unproved(&identity);
             Ok(Session {
                 id: self.id,
                 socket,
@@ -116,7 +117,7 @@ impl SessionAttempt {
                 role,
                 run,
                 conditional_delete,
-                one_server: OneServer::default(),
+                one_server,
                 has_written: AtomicBool::new(false),
                 lacks_a_right: AtomicBool::new(false),
                 is_replaced: watch::Sender::new(false),
