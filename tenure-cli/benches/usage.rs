@@ -1,4 +1,4 @@
-//! What tenure uses of a Redis or a Postgres: connections and requests, which small and hosted servers limit. It takes four minutes.
+//! Counts the connections and requests that tenure uses on Redis and Postgres, which small and hosted servers limit. It takes four minutes.
 //!
 //! Each client has a server of its own, and reaches it through a link that counts its connections. All run at the same time.
 
@@ -261,7 +261,7 @@ async fn campaign(client: Client) {
     client.leader("leader").run(lead).await.unwrap();
 }
 
-/// What one scrape of the exporter costs a Redis that has only the application's keys.
+/// The cost of one scrape of the exporter, on a Redis that has only the application's keys.
 fn scrape() {
     const KEYS_IN_A_SCRIPT: usize = 50_000;
     let redis = Redis::start();

@@ -19,7 +19,7 @@ struct Server {
     service: &'static str,
 }
 
-/// What the tier `quick` needs.
+/// The programs that the tier `quick` needs.
 const QUICK: &[Server] = &[
     Server {
         program: "redis-server",
@@ -66,7 +66,7 @@ const QUICK: &[Server] = &[
     PROTOC,
 ];
 
-/// What only the other tests need.
+/// The programs that only the other tests need.
 const LATER: &[Server] = &[
     Server {
         program: "/usr/sbin/pgpool",

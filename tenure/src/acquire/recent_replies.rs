@@ -1,4 +1,4 @@
-//! What the tasks that want a lock have lately heard from the store: an answer, or failures since the last one.
+//! The store's latest replies to the tasks that want a lock: an answer, or failures since the last one.
 //!
 //! A task that waits goes on asking through an outage. The failures decide which error ends its wait (`verdict.rs`),
 //! when a fallback handler is called, and whether a try asks the store although another task is ahead.

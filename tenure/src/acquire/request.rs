@@ -36,7 +36,7 @@ pub(crate) struct Request {
     pub(crate) waiter: WaiterKind,
 }
 
-/// Who waits for the lock, which says how long a wait usually is.
+/// The kind of waiter, which says how long a wait usually is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WaiterKind {
     /// A task of the program. Its long wait gets a warning.

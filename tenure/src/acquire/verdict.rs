@@ -88,7 +88,7 @@ mod tests {
 
     const NOW: Moment = Moment(10_000_000);
 
-    /// What the store has done last.
+    /// The store's latest answer or failure.
     #[derive(Clone, Copy, Debug)]
     enum Heard {
         Nothing,

@@ -36,7 +36,7 @@ impl fmt::Display for Loss {
     }
 }
 
-/// Who broke a lock, as a remark to append to the message of its loss. It prints nothing if nobody is known.
+/// The remark that names the breaker of a lock in the message of its loss. It prints nothing if nobody is known.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BrokenBy(pub(crate) Option<String>);
 

@@ -177,7 +177,7 @@ impl SharedHold {
         self.read(|state| state.broken_by().map(str::to_owned))
     }
 
-    /// Who has caused that loss. Unlike [`broken_by`](Self::broken_by), it also knows that of a loss which only the
+    /// The breaker behind that loss. Unlike [`broken_by`](Self::broken_by), it also covers a loss which only the
     /// release has found.
     pub(crate) fn blame_for(&self, loss: Loss) -> BrokenBy {
         match loss {

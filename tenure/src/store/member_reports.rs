@@ -76,7 +76,9 @@ mod tests {
     #[test]
     fn a_member_is_reported_as_down_once_a_minute_at_most_and_as_up_after_each_report() {
         let reports = MemberReports::default();
-        let (up, answers_after_error, down) = ((true, None), (true, Some("why")), (false, Some("why")));
+        let up = (true, None);
+        let answers_after_error = (true, Some("why"));
+        let down = (false, Some("why"));
         for (millis, (up, error), expected) in [
             (0, up, ""),
             (500, down, ""),

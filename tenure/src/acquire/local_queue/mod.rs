@@ -341,7 +341,7 @@ impl LocalQueue {
         queue.was_busy || queue.state.hold().is_some()
     }
 
-    /// What the tasks at the front have lately heard from the store.
+    /// The store's latest replies to the tasks at the front.
     pub(crate) fn recent_replies(&self, key: &Key, position: &Position) -> RecentReplies {
         let mut queues = self.queues.lock();
         let Some(queue) = queues.get_mut(key, position.kind) else { return RecentReplies::default() };

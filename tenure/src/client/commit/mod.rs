@@ -260,7 +260,7 @@ impl Transaction {
     }
 }
 
-/// Who broke the lock that the verdict names as not held.
+/// The breaker of the lock that the verdict names as not held.
 fn blame_for(verdict: &Verdict, holds: &[Hold]) -> BrokenBy {
     let Verdict::NotHeld { lock } = verdict else { return BrokenBy::default() };
     let lost = holds.iter().find(|hold| hold.key() == lock);
