@@ -50,16 +50,13 @@ pub(crate) fn main() -> Outcome {
         let tests = stores.iter().map(|test| ("stores", test)).chain(faults.iter().map(|test| ("redis", test)));
         // Versions differ in what `INFO` and `CONFIG GET` answer.
         let doctor = (!program.is_empty()).then_some(("cli", &"doctor::servers::persistence"));
-        let twins: &[&str] = match stores {
-            ["postgres::"] => &[],
-            REDIS => &["twins::", "shortcuts::"],
-            // The testkit's cluster needs Redis 7.
-            _ => &["twins::", "shortcuts::the_shortcuts", "shortcuts::a_", "shortcuts::votes::a_"],
-        };
+        let twins: &[&str] = if program.is_empty() { &[] } else { &["twins::", "shortcuts::"] };
+        // The testkit's cluster needs Redis 7.
+        let skipped: &[&str] = if stores == REDIS { &[] } else { &["--skip", "in_a_cluster"] };
         for (target, test) in tests.chain(doctor).chain(twins.iter().map(|test| ("rule", test))) {
-            run_some_tests(
-                cargo_test("--quiet --test").args([target, "--", "--include-ignored", test]).env(variable, &path),
-            )?;
+            let mut command = cargo_test("--quiet --test");
+            command.args([target, "--", "--include-ignored", test]).args(skipped);
+            run_some_tests(command.env(variable, &path))?;
         }
         let program = if path.is_dir() { path.join("postgres") } else { path };
         let version = output(command(program).arg("--version"));

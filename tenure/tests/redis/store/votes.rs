@@ -74,19 +74,25 @@ async fn a_task_that_is_alone_asks_for_no_proof() {
 }
 
 #[tokio::test]
-async fn each_vote_has_its_own_call_with_plain_names_with_replicas_without_ranges_and_in_a_cluster() {
+async fn each_vote_has_its_own_call_with_plain_names_with_replicas_and_without_ranges() {
     let (server, [_replica]) = deployment();
-    let cluster = testkit::Cluster::start();
     server.command(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "&*", "+@all", "-getrange"]);
     let url = server.url();
-    let servers: Vec<&testkit::Redis> = cluster.nodes.iter().chain([&server]).collect();
-    for url in
-        [format!("{url}?names=plain"), format!("{url}?replicas=1"), url.replace("//", "//app:pw@"), cluster.url()]
-    {
-        let store = connect(&url).await;
-        for _ in 0..5 {
-            assert!(calls_of_round(&store, &servers).await >= 48, "{url}");
-        }
+    for url in [format!("{url}?names=plain"), format!("{url}?replicas=1"), url.replace("//", "//app:pw@")] {
+        assert_never_joined(&url, &[&server]).await;
+    }
+}
+
+#[tokio::test]
+async fn each_vote_has_its_own_call_in_a_cluster() {
+    let cluster = testkit::Cluster::start();
+    assert_never_joined(&cluster.url(), &Vec::from_iter(&cluster.nodes)).await;
+}
+
+async fn assert_never_joined(url: &str, servers: &[&testkit::Redis]) {
+    let store = connect(url).await;
+    for _ in 0..5 {
+        assert!(calls_of_round(&store, servers).await >= 48, "{url}");
     }
 }
 
