@@ -132,10 +132,12 @@ async fn rivals_behind_proxy(shard_of: fn(&str) -> usize) -> u64 {
     })
     .await;
 
-    servers[0].command(&["ACL", "SETUSER", "default", "-getrange"]);
-    let fence = next_fence();
-    let replies = at_once(&rival, &each(|n| vote(100 + n, fence))).await;
-    assert!(!replies.iter().flatten().any(|reply| is_held(reply.outcome)), "without a right: {replies:?}");
+    for lacking in ["-pttl", "-getrange"] {
+        servers[0].command(&["ACL", "SETUSER", "default", "+@all", lacking]);
+        let fence = next_fence();
+        let replies = at_once(&rival, &each(|n| vote(100 + n, fence))).await;
+        assert!(!replies.iter().flatten().any(|reply| is_held(reply.outcome)), "{lacking}: {replies:?}");
+    }
     calls_of_last_round
 }
 

@@ -17,7 +17,9 @@ local keys, args, try_call, find, sub = KEYS, ARGV, redis.pcall, string.find, st
 -- reply for such a lock is `false`, and the client sends its operation again, alone.
 local function may_be_elsewhere(n)
   local NO_KEY = -2
-  return n > 1 and try_call('PTTL', keys[n]) == NO_KEY
+  if n == 1 then return false end
+  local time_left = try_call('PTTL', keys[n])
+  return time_left == NO_KEY or type(time_left) ~= 'number'
 end
 
 -- Returns the reply for one lock. On a replica it returns no reply, but an error for the whole call: that server has
