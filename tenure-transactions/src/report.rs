@@ -3,7 +3,7 @@
 //! A field of a span that begins as `Empty` is filled in by `record_end`. The fields `otel.*` and `error.type` are
 //! those of OpenTelemetry.
 
-use tenure::internals::{self, Trace};
+use tenure::internals::{self, OneLine, Trace};
 use tenure::{EventKind, Guard};
 use tracing::{debug_span, field::Empty};
 
@@ -48,8 +48,8 @@ pub(crate) fn report_event(guard: Option<&Guard>, id: &str, state: &'static str,
     match guard {
         Some(guard) => internals::emit(guard, EventKind::Transaction { id: id.to_owned(), state, message }),
         None if matches!(state, "unknown" | "unreadable") => {
-            tracing::warn!(target: "tenure", "transaction {id}: {message}");
+            tracing::warn!(target: "tenure", "transaction {}: {}", OneLine(id), OneLine(message));
         }
-        None => tracing::debug!(target: "tenure", "transaction {id}: {message}"),
+        None => tracing::debug!(target: "tenure", "transaction {}: {}", OneLine(id), OneLine(message)),
     }
 }

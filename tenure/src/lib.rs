@@ -151,6 +151,7 @@ pub mod internals {
     pub use crate::base::duration::parse as parse_duration;
     pub use crate::base::env::{Env, Moment, Trace, spawn, spawn_thread};
     pub use crate::base::error::Cause;
+    pub use crate::base::one_line::OneLine;
     pub use crate::base::sync::{Mutex, MutexGuard};
     #[cfg(feature = "etcd")]
     pub use crate::store::builtin::etcd::inspect::EtcdHealth;

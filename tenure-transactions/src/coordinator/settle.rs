@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
+use tenure::internals::OneLine;
 use tenure::{Error, ErrorKind, Result};
 
 use super::record::TransactionRecord;
@@ -182,7 +183,10 @@ impl Coordinator {
                         heuristics.insert(name.clone(), action);
                     }
                     Err(error) => {
-                        tracing::warn!(id = %branch.id, ?decision, participant = name, %error, "left to recovery");
+                        tracing::warn!(
+                            id = %branch.id, ?decision, participant = name, error = %OneLine(&error),
+                            "left to recovery"
+                        );
                         pending.push((name.clone(), error));
                     }
                 }
@@ -198,7 +202,10 @@ impl Coordinator {
                 }
                 // The record stays unfinished, so a later recovery tells the participants again.
                 Err(error) => {
-                    tracing::warn!(id = %branch.id, %error, "the record of a transaction could not be closed");
+                    tracing::warn!(
+                        id = %branch.id, error = %OneLine(&error),
+                        "the record of a transaction could not be closed"
+                    );
                     if error.kind() == ErrorKind::Denied {
                         denial = Some(error);
                     }

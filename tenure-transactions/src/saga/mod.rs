@@ -265,7 +265,8 @@ impl<C: Send + Sync + 'static> Saga<C> {
     }
 
     fn log_not_continued(&self, id: &str, error: &Error) {
-        tracing::warn!(target: "tenure", "saga {}/{id} could not be continued: {error}", self.definition.name);
+        let line = format!("saga {}/{id} could not be continued: {error}", self.definition.name);
+        tracing::warn!(target: "tenure", "{}", internals::OneLine(line));
     }
 
     /// Checks the id and the guard, and runs the saga in a span until it ends or the lock is lost.

@@ -1,9 +1,12 @@
 //! Text for a line of the log. A name may come from a user or from the store, and must not forge further lines.
 
+#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
+
 use std::fmt::{self, Display, Write};
 
 /// Prints a text with its control characters escaped, as `\n` and `\u{1b}`.
-pub(crate) struct OneLine<T>(pub(crate) T);
+#[derive(Debug)]
+pub struct OneLine<T>(pub T);
 
 impl<T: Display> Display for OneLine<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
+use crate::base::one_line::OneLine;
 use crate::{ClientBuilder, Event};
 
 pub trait Sink: Send + Sync + 'static {
@@ -41,7 +42,8 @@ pub struct Log;
 
 impl Sink for Log {
     fn event(&self, event: &Event) {
-        tracing::info!(target: "tenure::event", event = event.kind.name(), name = event.name.as_str(), "{event}");
+        let line = OneLine(event);
+        tracing::info!(target: "tenure::event", event = event.kind.name(), name = event.name.as_str(), "{line}");
     }
 }
 

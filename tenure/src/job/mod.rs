@@ -46,6 +46,7 @@ use crate::acquire::request::WaiterKind;
 use crate::base::duration;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
+use crate::base::one_line::OneLine;
 use crate::client::client::Client;
 use crate::client::guard::Guard;
 use crate::client::info::to_system_time;
@@ -419,7 +420,8 @@ impl Job {
         let mut slot = Slot::of_caller(&plan, started_at, now, longest_wait).await?;
         let give_up_at = env.now() + longest_wait;
 
-        let skipped = slot.check(longest_wait, |message| tracing::warn!(lock = lock.name(), "{message}")).await?;
+        let skipped =
+            slot.check(longest_wait, |message| tracing::warn!(lock = lock.name(), "{}", OneLine(message))).await?;
         // The check may have recorded missed slots. We log an alert that is due now, and do not wait for a later one.
         let may_have_alerts = plan.alerts.until_due().now_or_never().is_some();
         if may_have_alerts {
@@ -595,13 +597,13 @@ impl Job {
         };
 
         for warning in schedule.warnings() {
-            tracing::warn!(lock = name.as_ref(), "{warning}");
+            tracing::warn!(lock = name.as_ref(), "{}", OneLine(warning));
         }
         let now = to_system_time(client.core.store.env.wall());
         if let Some(delay) = self.attempt_delay
             && let Some(warning) = useless_delay_warning(delay, self.attempts, self.late, &schedule, now)
         {
-            tracing::warn!(lock = name.as_ref(), "{warning}");
+            tracing::warn!(lock = name.as_ref(), "{}", OneLine(warning));
         }
         let plan = Plan::new(client, name, schedule, self.attempts, self.late)?;
         Ok((plan.with_attempt_delay(self.attempt_delay), lock))
@@ -708,11 +710,11 @@ fn report_outcome(
 
 fn log_notice(lock: &Lock, notice: Notice) {
     match notice {
-        Notice::Waits(error) => tracing::warn!(lock = lock.name(), %error, "the job waits"),
-        Notice::OtherSchedule(message) => tracing::warn!(lock = lock.name(), "{message}"),
-        Notice::Vanished(message) => tracing::warn!(lock = lock.name(), "{message}"),
+        Notice::Waits(error) => tracing::warn!(lock = lock.name(), error = %OneLine(error), "the job waits"),
+        Notice::OtherSchedule(message) => tracing::warn!(lock = lock.name(), "{}", OneLine(message)),
+        Notice::Vanished(message) => tracing::warn!(lock = lock.name(), "{}", OneLine(message)),
         Notice::Outage(error) => {
-            tracing::error!(lock = lock.name(), "the job cannot run, because the store fails: {error}")
+            tracing::error!(lock = lock.name(), "the job cannot run, because the store fails: {}", OneLine(error))
         }
         Notice::Recovered => {}
     }

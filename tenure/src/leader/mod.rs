@@ -31,6 +31,7 @@ pub use self::work::{IntoWorkError, WorkError};
 use crate::base::duration::check_range;
 use crate::base::env::Env;
 use crate::base::error::{Error, Result};
+use crate::base::one_line::OneLine;
 use crate::client::client::Client;
 use crate::client::guard::Guard;
 
@@ -232,7 +233,7 @@ impl Election {
         let op_timeout = self.client.options.op_timeout;
         let closing = &self.client.core.closing;
         let _delays_close = closing.wait_for(op_timeout);
-        let warn = |error: &Error| tracing::warn!(lock = &*self.name, %error, "the candidate waits");
+        let warn = |error: &Error| tracing::warn!(lock = &*self.name, error = %OneLine(error), "the candidate waits");
 
         while !shutdown.is_terminated() {
             let guard = tokio::select! {
@@ -318,7 +319,7 @@ impl Election {
             Ok(()) => None,
             Err(error) => {
                 let name: &str = &self.name;
-                tracing::warn!(lock = name, %error, "the leader's work failed, so it steps down");
+                tracing::warn!(lock = name, error = %OneLine(error), "the leader's work failed, so it steps down");
                 Some(TermEnd::Failed)
             }
         }

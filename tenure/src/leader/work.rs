@@ -9,6 +9,7 @@ use crate::acquire::request::WaiterKind;
 use crate::base::backoff::Backoff;
 use crate::base::env::Moment;
 use crate::base::error::{Cause, Error, ErrorKind};
+use crate::base::one_line::OneLine;
 use crate::client::client::Client;
 use crate::client::lock::LockBuilder;
 use crate::client::lock::options::Options;
@@ -72,9 +73,9 @@ pub(crate) fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
 /// spawned task.
 pub(crate) fn log_end(client: &Client, role: &str, name: &str, error: &Error) {
     if is_from_close(client, error) {
-        tracing::info!(lock = name, %error, "the {role} has stopped in this process");
+        tracing::info!(lock = name, error = %OneLine(error), "the {role} has stopped in this process");
     } else {
-        tracing::error!(lock = name, %error, "the {role} has stopped in this process");
+        tracing::error!(lock = name, error = %OneLine(error), "the {role} has stopped in this process");
     }
 }
 

@@ -11,6 +11,7 @@ use crate::base::env::{self, Env, Executor, Micros, Moment, Trace};
 use crate::base::error::{Error, Result};
 use crate::base::health::{FailureKind, Health, NodeChange};
 use crate::base::key::Key;
+use crate::base::one_line::OneLine;
 use crate::base::process::Process;
 use crate::base::time_limit::LateAnswerWaiter;
 use crate::record::{Op, Reply};
@@ -98,7 +99,7 @@ impl ClientStore {
 
     /// Logs a warning from the client's background work.
     pub(crate) fn warn(&self, line: String) {
-        self.trace.in_scope(|| env::log(Level::WARN, move || tracing::warn!(target: "tenure", "{line}")));
+        self.trace.in_scope(|| env::log(Level::WARN, move || tracing::warn!(target: "tenure", "{}", OneLine(line))));
     }
 
     /// Takes no new locks at that node for a while.

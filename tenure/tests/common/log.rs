@@ -16,6 +16,7 @@ struct Warning {
     message: String,
     /// The field `lock`, in quotes.
     lock: Option<String>,
+    error: String,
 }
 
 impl<S: tracing::Subscriber> Layer<S> for Warnings {
@@ -28,6 +29,7 @@ impl<S: tracing::Subscriber> Layer<S> for Warnings {
         event.record(&mut |field: &Field, value: &dyn Debug| match field.name() {
             "message" => warning.message = format!("{value:?}"),
             "lock" => warning.lock = Some(format!("{value:?}")),
+            "error" => warning.error = format!("{value:?}"),
             _ => {}
         });
         self.0.lock().unwrap().push(warning);
@@ -44,6 +46,12 @@ impl Warnings {
 
     pub(crate) fn with(&self, part: &str) -> Vec<String> {
         self.select(part, |warning| warning.message.clone())
+    }
+
+    /// The field `error` of each warning with `part` in its message.
+    #[allow(dead_code, reason = "not all test programs use it")]
+    pub(crate) fn errors(&self, part: &str) -> Vec<String> {
+        self.select(part, |warning| warning.error.clone())
     }
 
     /// Asserts that there are warnings with `part` in their message, and that each has this field `lock`.

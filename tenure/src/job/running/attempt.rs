@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
+use crate::base::one_line::OneLine;
 use crate::client::client::Client;
 use crate::client::info::to_system_time;
 use crate::job::plan::{Plan, repeat_in_outage};
@@ -160,7 +161,7 @@ impl Attempt<'_> {
             Ok(()) => Ok(None),
             Err(error) => {
                 tracing::warn!(
-                    target: LOG_TARGET, lock = key.as_str(), %error,
+                    target: LOG_TARGET, lock = key.as_str(), error = %OneLine(&error),
                     "this attempt is not in the job's history"
                 );
                 Ok(Some(error))

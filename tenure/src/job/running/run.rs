@@ -86,7 +86,7 @@ where
     };
     if let Err(error) = recorded {
         tracing::warn!(
-            target: LOG_TARGET, lock = guard.name(), %error,
+            target: LOG_TARGET, lock = guard.name(), error = %OneLine(error),
             "the job's result was not recorded, so it counts as interrupted"
         );
     }

@@ -13,6 +13,7 @@ use siphasher::sip128::SipHasher13;
 use super::state::{MAX_ROUNDS, MAX_TEXT, State, contended, raise_note, with_notes};
 use crate::base::error::Result;
 use crate::base::key::Key;
+use crate::base::one_line::OneLine;
 use crate::client::client::Client;
 use crate::record::Micros;
 use crate::store::Note;
@@ -133,6 +134,7 @@ where
         Err(error) => error.to_string(),
     };
 
+    let error = OneLine(error);
     tracing::warn!(target: LOG_TARGET, lock = job.as_str(), %error, "the job's history may be incomplete");
     Ok(None)
 }

@@ -11,6 +11,7 @@ use super::companion::{Companion, Part, ReadFor, data_of, hash};
 use super::state::notes_of;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
+use crate::base::one_line::OneLine;
 use crate::client::client::Client;
 use crate::leader::work::sleep_unless_closed;
 use crate::store::{Note, ask, attempt};
@@ -49,7 +50,7 @@ fn listed_hash(job: &Key) -> u32 {
 pub(in crate::job) async fn announce(client: &Client, key: &Key) {
     if let Err(error) = try_announce(client, key).await {
         tracing::warn!(
-            target: LOG_TARGET, lock = key.as_str(), %error,
+            target: LOG_TARGET, lock = key.as_str(), error = %OneLine(error),
             "the job's machines may need a minute to notice"
         );
     }

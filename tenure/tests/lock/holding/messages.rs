@@ -148,3 +148,12 @@ async fn the_name_of_a_lock_cannot_forge_a_line_of_the_log() {
     assert!(warning.starts_with(r"a\nb\u{1b}[2J: lost"), "{warning}");
     assert_names_the_operator(&warning);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_error_of_a_leaders_work_cannot_forge_a_line_of_the_log() {
+    let (warnings, _subscriber) = Warnings::collect();
+    let (client, _store) = client();
+    let fail = |_| async { Err::<(), WorkError>("a\nb".into()) };
+    client.leader("x").run_until(sleep(ms(1)), fail).await.unwrap();
+    assert_eq!(warnings.errors("steps down"), [r"a\nb"]);
+}
