@@ -13,6 +13,7 @@ use crate::{Outcome, kubernetes, servers};
 const COMPARED: [&str; 2] = [BEFORE_LATEST, LATEST];
 const PARTS: [&str; 4] = ["api", "fixtures", "fleet", "network"];
 const FOLDER: &str = "target/compat";
+const UNOPTIMISED_DEPENDENCIES: [&str; 2] = ["--config", "profile.dev.package.\"*\".opt-level=0"];
 /// Calls in the releases' tests that need the feature `internals`, which any version may change: the file, the call, and its form today.
 const CHANGED_INTERNALS: [[&str; 3]; 2] = [
     [
@@ -112,7 +113,7 @@ fn build(release: &str) -> Result<(), String> {
     }
     let mut build = cargo("build --quiet --package tenure-cli --all-features --config profile.dev.debug=false");
     build.args(programs.iter().map(|program| format!("--bin={program}")));
-    build.args(["--config", "profile.dev.package.\"*\".opt-level=0"]).env("CARGO_INCREMENTAL", "0");
+    build.args(UNOPTIMISED_DEPENDENCIES).env("CARGO_INCREMENTAL", "0");
     run(build.arg("--manifest-path").arg(folder.join("Cargo.toml")).arg("--target-dir").arg(&target))?;
     fs::create_dir_all(folder.join("bin")).map_err(failed)?;
     for program in programs {
@@ -142,7 +143,8 @@ fn api() -> Outcome {
 pub(crate) fn semver() -> Outcome {
     if output(&mut cargo("semver-checks --version")).is_none() {
         println!("cargo-semver-checks is missing: installing it with cargo");
-        run(&mut cargo("install --quiet --locked --debug cargo-semver-checks"))?;
+        // Its manifest optimises all dependencies, also in a debug build, which is very slow.
+        run(cargo("install --quiet --locked --debug cargo-semver-checks").args(UNOPTIMISED_DEPENDENCIES))?;
     }
     for (release, library) in COMPARED.into_iter().flat_map(|release| LIBRARIES.map(|library| (release, library))) {
         let old = fs::read_to_string(sources(release)?.join(library).join("Cargo.toml")).map_err(failed)?;
