@@ -1,5 +1,5 @@
 //! A request is released at a node that hasn't answered its acquisitions yet: `Race` in
-//! `tenure/src/store/builtin/quorum/locks/requests.rs`, and `Inner::record_reply` in `ask.rs`. Once every message has
+//! `tenure/src/store/builtin/quorum/locks/race.rs`, and `Inner::record_reply` in `ask.rs`. Once every message has
 //! arrived, the node must not hold the lock.
 //!
 //! **Bounds.** One node and two acquisitions of the same attempt, such as a vote and a copy, or one after an

@@ -75,6 +75,35 @@ async fn a_release_that_finds_an_earlier_vote_and_overtakes_the_copy_is_sent_aga
     assert_eq!(nodes[2].crowd("a"), (0, 0));
 }
 
+/// A request that is broken before its grant goes on with the same ID, although the quorum has forgotten it.
+#[tokio::test(start_paused = true)]
+async fn a_release_that_finds_the_entry_of_a_forgotten_request_and_overtakes_the_copy_is_sent_again() {
+    let nodes = nodes(3);
+    let client = Peer::of(&nodes, 1);
+    warm_up(&client).await;
+    sleep(ms(100)).await;
+    assert_eq!(client.quorum.nodes_of(&key("a")), ["node-0", "node-1", "node-2"]);
+
+    // The third node gets the first copy after its release, and the release that undoes that copy is slow.
+    let quick: &[Times] = &[[0, 0], [0, 0], [0, 0], [0, 200]];
+    let timetables = [quick, quick, &[[30, 0], [0, 0], [150, 0], [150, 0], [0, 180]]];
+    for (link, timetable) in client.links.iter().zip(timetables) {
+        link.timetable(&Vec::from_iter(timetable.iter().map(|times| times.map(ms))));
+    }
+    nodes[2].take_done();
+
+    for _ in 0..2 {
+        client.quorum.apply(&key("a"), &Op::Acquire(Acquire { id: id(7), ttl: LONGEST, ..request(7) })).await.unwrap();
+        sleep(ms(10)).await;
+        client.quorum.apply(&key("a"), &stranger_leaves(7)).await.unwrap();
+        sleep(ms(40)).await;
+    }
+    sleep(secs(1)).await;
+    let is_release = Vec::from_iter(nodes[2].take_done().iter().map(|op| matches!(op, Op::Release(_))));
+    assert_eq!(is_release, [true, false, true, true, false, true]);
+    assert_eq!(nodes[2].crowd("a"), (0, 0));
+}
+
 #[tokio::test(start_paused = true)]
 #[ignore = "ci, weight 4: it needs much CPU time"]
 async fn no_order_of_the_copy_the_release_and_their_answers_leaves_an_entry() {

@@ -91,6 +91,11 @@ impl Background {
         others.map(|(id, _)| *id).collect()
     }
 
+    /// Whether a release of any of the request's attempts is unconfirmed at that node.
+    pub(super) fn is_releasing(&self, node: usize, id: RequestId) -> bool {
+        self.releases.lock().of_request(node, id).next().is_some()
+    }
+
     /// Whether this very release is already being repeated at that node.
     pub(super) fn is_repeating(&self, node: usize, key: &Key, release: &Release) -> bool {
         let releases = self.releases.lock();

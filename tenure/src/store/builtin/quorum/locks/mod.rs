@@ -11,6 +11,7 @@
 //! | `copy.rs` | copying a hold, in the background, to the nodes that don't have it |
 //! | `background.rs` | releasing on nodes that a request has stopped waiting for, including when the client closes |
 //! | `requests.rs` | each request's state on each node |
+//! | `race.rs` | whether a release that may have overtaken an acquisition must be sent again |
 
 mod acquire;
 mod ask;
@@ -19,6 +20,7 @@ mod copy;
 mod drawn;
 mod gather;
 mod lease;
+mod race;
 pub(super) mod read;
 mod release;
 mod renew;
