@@ -52,15 +52,15 @@ class Library(NamedTuple):
 
 
 LIBRARIES = {
-    "tenure": Library("Rust", "", "queue and notification"),
-    "rslock": Library("Rust", "rslock", "polls after 0 to 200 ms"),
-    "redsync": Library("Go", "redsync", "polls after 50 to 250 ms"),
-    "redislock": Library("Go", "redislock", "does not wait"),
-    "rueidislock": Library("Go", "rueidis", "notification"),
-    "Redisson": Library("Java", "redisson", "notification"),
-    "redlock": Library("Node", "redlock", "polls after 200 to 300 ms"),
-    "redis-py": Library("Python", "redis", "polls every 100 ms"),
-    "bare": Library("Rust", "redis", "does not wait"),
+    "tenure": Library("Rust", "", "Queue and notification"),
+    "rslock": Library("Rust", "rslock", "Polls after 0 to 200 ms"),
+    "redsync": Library("Go", "redsync", "Polls after 50 to 250 ms"),
+    "redislock": Library("Go", "redislock", "Doesn't wait"),
+    "rueidislock": Library("Go", "rueidis", "Notification"),
+    "Redisson": Library("Java", "redisson", "Notification"),
+    "redlock": Library("Node", "redlock", "Polls after 200 to 300 ms"),
+    "redis-py": Library("Python", "redis", "Polls every 100 ms"),
+    "bare": Library("Rust", "redis", "Doesn't wait"),
 }
 
 

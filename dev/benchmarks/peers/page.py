@@ -25,27 +25,27 @@ class Column(NamedTuple):
 
 
 UNCONTENDED = [
-    Column("loopback: 1 task", "near-1"),
+    Column("Loopback: 1 task", "near-1"),
     Column("16", "near-16"),
     Column("128", "near-128"),
     Column("1,280", "near-1280"),
     Column("1 ms away: 1 task", "far-1"),
     Column("16", "far-16"),
     Column("128", "far-128"),
-    Column("CPU, µs: client", "near-128", "client_cpu_us"),
+    Column("CPU time (µs): client", "near-128", "client_cpu_us"),
     Column("Redis", "near-128", "redis_cpu_us"),
 ]
 WAITING = [
-    Column("hand-off, ms", "hand-off", "hand_off_ms"),
+    Column("Hand-off (ms)", "hand-off", "hand_off_ms"),
     Column("8 processes: locks/s", "contended"),
-    Column("longest wait, ms", "contended", "longest_wait_ms"),
-    Column("least/most", "contended", "least_to_most"),
+    Column("Longest wait (ms)", "contended", "longest_wait_ms"),
+    Column("Least/most", "contended", "least_to_most"),
 ]
 # The title, the number of tasks, and the form of tenure. rslock has its default settings.
 FAVOURABLE = [
-    ("1 task, and only rslock waits for its release", 1, Peer("tenure", "dropped")),
-    ("16 tasks, and rslock has no `TCP_NODELAY`", 16, Peer("tenure")),
-    ("128 tasks, and rslock has no `TCP_NODELAY`", 128, Peer("tenure")),
+    ("1 task; only rslock waits for the release", 1, Peer("tenure", "dropped")),
+    ("16 tasks; rslock without `TCP_NODELAY`", 16, Peer("tenure")),
+    ("128 tasks; rslock without `TCP_NODELAY`", 128, Peer("tenure")),
 ]
 
 
@@ -70,8 +70,8 @@ def write(results: Results) -> None:
 
 
 def ratios(results: Results) -> Iterator[str]:
-    titles = ["against rslock", "the same with `run`", "the fastest of the rest", "against that"]
-    yield line("on one Redis server", *titles)
+    titles = ["Relative to rslock", "With `run`", "Fastest other library", "Relative to it"]
+    yield line("One Redis server", *titles)
     yield line("---", *("---" for _ in titles))
     for name, scenario in SCENARIOS.items():
         rows = ranked(results, name)
@@ -86,7 +86,7 @@ def ratios(results: Results) -> Iterator[str]:
 
 
 def quorum(results: Results) -> Iterator[str]:
-    yield line("locks per second", "tenure", "rslock", "ratio")
+    yield line("Locks per second", "tenure", "rslock", "Ratio")
     yield line("---", "---:", "---:", "---")
     for name, scenario in SCENARIOS.items():
         if scenario.nodes > 1:
@@ -97,7 +97,7 @@ def quorum(results: Results) -> Iterator[str]:
 
 
 def favourable(results: Results) -> Iterator[str]:
-    yield line("tenure against rslock", "loopback", "1 ms away")
+    yield line("tenure relative to rslock", "Loopback", "1 ms away")
     yield line("---", "---", "---")
     for title, tasks, ours in FAVOURABLE:
         cells = []
@@ -142,7 +142,7 @@ def cell(series: Series | None, figure: str) -> str:
 
 
 def libraries(results: Results) -> Iterator[str]:
-    yield line("", "language", "version", "how it waits by default", "longest warm-up, s", "all warm-ups, s")
+    yield line("", "Language", "Version", "Default way of waiting", "Longest warm-up (s)", "Total warm-up (s)")
     yield line("---", "---", "---", "---", "---:", "---:")
     for name, library in LIBRARIES.items():
         own = [series for series in all_series(results) if series["library"] == name]
@@ -164,15 +164,15 @@ def conditions(results: Results) -> Iterator[str]:
 
     runs = [figures for series in all_series(results) for figures in series["rounds"]]
     if disturbed := runs.count({}):
-        yield f"* Of {len(runs)} runs, {disturbed} stayed disturbed. Such runs do not count."
+        yield f"* Of {len(runs)} runs, {disturbed} were disturbed on every attempt and aren't counted."
 
     for name, measurement in results.items():
         for series in measurement["peers"]:
             peer = series["row"] + VARIANT_MARKS.get(series["variant"], "")
             if series["warm_up"] and series["warm_up"]["hit_cap"]:
-                yield f"* **{peer} hit the cap of its warm-up** ({SCENARIOS[name].title}), so it may be faster."
+                yield f"* **{peer} hit the cap of its warm-up** (`{name}`), so it may be faster."
             if series["failure"]:
-                yield f"* **{peer} failed** ({SCENARIOS[name].title}): {series['failure']}."
+                yield f"* **{peer} failed** (`{name}`): {series['failure']}."
 
 
 def ranked(results: Results, scenario: str) -> dict[str, Series]:

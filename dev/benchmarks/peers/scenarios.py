@@ -43,15 +43,15 @@ WAITING = [
 ]
 
 SCENARIOS = {
-    "near-1": Scenario("loopback, 1 task", ONE_TASK),
-    "near-16": Scenario("loopback, 16 tasks", MANY_TASKS, tasks=16),
-    "near-128": Scenario("loopback, 128 tasks", MANY_TASKS, tasks=128),
-    "near-1280": Scenario("loopback, 1,280 tasks", FAST + FAST_VARIANTS, tasks=1_280, seconds=2),
+    "near-1": Scenario("Loopback, 1 task", ONE_TASK),
+    "near-16": Scenario("Loopback, 16 tasks", MANY_TASKS, tasks=16),
+    "near-128": Scenario("Loopback, 128 tasks", MANY_TASKS, tasks=128),
+    "near-1280": Scenario("Loopback, 1,280 tasks", FAST + FAST_VARIANTS, tasks=1_280, seconds=2),
     "far-1": Scenario("1 ms away, 1 task", ONE_TASK, is_distant=True),
     "far-16": Scenario("1 ms away, 16 tasks", MANY_TASKS + POOLED, tasks=16, is_distant=True),
     "far-128": Scenario("1 ms away, 128 tasks", MANY_TASKS, tasks=128, is_distant=True),
     "hand-off": Scenario(
-        "hand-off between two processes",
+        "Hand-off between two processes",
         [*WAITING, Peer("Redisson")],
         processes=2,
         hold_ms=10,
@@ -60,11 +60,11 @@ SCENARIOS = {
         figure="hand_off_ms",
     ),
     # Eight JVMs would take too long to warm up.
-    "contended": Scenario("8 processes always want one lock", WAITING, processes=8, hold_ms=1, seconds=2),
-    "quorum-near-1": Scenario("quorum, loopback, 1 task", QUORUM, nodes=3),
-    "quorum-near-16": Scenario("quorum, loopback, 16 tasks", QUORUM, tasks=16, nodes=3),
-    "quorum-near-128": Scenario("quorum, loopback, 128 tasks", QUORUM, tasks=128, nodes=3),
-    "quorum-far-1": Scenario("quorum, 1 ms away, 1 task", QUORUM, nodes=3, is_distant=True),
-    "quorum-far-16": Scenario("quorum, 1 ms away, 16 tasks", QUORUM, tasks=16, nodes=3, is_distant=True),
-    "quorum-far-128": Scenario("quorum, 1 ms away, 128 tasks", QUORUM, tasks=128, nodes=3, is_distant=True),
+    "contended": Scenario("8 processes contending for one lock", WAITING, processes=8, hold_ms=1, seconds=2),
+    "quorum-near-1": Scenario("Loopback, 1 task", QUORUM, nodes=3),
+    "quorum-near-16": Scenario("Loopback, 16 tasks", QUORUM, tasks=16, nodes=3),
+    "quorum-near-128": Scenario("Loopback, 128 tasks", QUORUM, tasks=128, nodes=3),
+    "quorum-far-1": Scenario("1 ms away, 1 task", QUORUM, nodes=3, is_distant=True),
+    "quorum-far-16": Scenario("1 ms away, 16 tasks", QUORUM, tasks=16, nodes=3, is_distant=True),
+    "quorum-far-128": Scenario("1 ms away, 128 tasks", QUORUM, tasks=128, nodes=3, is_distant=True),
 }
