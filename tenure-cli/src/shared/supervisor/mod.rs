@@ -37,6 +37,9 @@ use crate::shared::store::StoreChoice;
 /// The store gets at least this long to answer a release.
 const SHORTEST_RELEASE: Duration = Duration::from_millis(200);
 
+/// How long a process that is about to exit waits for a quorum's slower nodes. A hung node delays each exit this long.
+const SLOW_NODES_LIMIT: Duration = Duration::from_millis(250);
+
 /// Runs the command under the lock of `guard`, and returns how it has ended. The command gets the variables of `setup`,
 /// and also those that describe the lock and the store. A process may call this any number of times, one after the
 /// other.
@@ -185,4 +188,12 @@ pub(crate) async fn release(
     }
 
     if !was_held && options.on_lost == OnLost::Kill { Verdict::FailAsLost } else { Verdict::KeepExitCode }
+}
+
+/// Lets a quorum finish its releases before we exit. A release returns once a majority has confirmed it, and a node
+/// that we leave behind would keep the hold until its TTL runs out.
+pub(crate) async fn wait_for_slow_nodes(client: &Client, store: &StoreChoice) {
+    if store.is_quorum_or_ring() {
+        clock::timeout(SLOW_NODES_LIMIT, client.store().flush()).await;
+    }
 }
