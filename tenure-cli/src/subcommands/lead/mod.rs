@@ -30,7 +30,7 @@ use crate::shared::process::child::Setup;
 use crate::shared::process::signals::{Signals, has_terminal};
 use crate::shared::process::{folder, orphans};
 use crate::shared::store::{StoreChoice, op_timeout};
-use crate::shared::supervisor::{Ending, KnownLoss, Supervision, release, run_command, wait_for_slow_nodes};
+use crate::shared::supervisor::{Ending, KnownLoss, Supervision, release, run_command};
 use crate::shared::view::lock::describe_holder;
 
 /// A candidate that has waited for this long says who leads.
@@ -153,7 +153,6 @@ async fn lead_repeatedly(
         if signals.signal_to_end.is_some() {
             report.say(&Change::TermEnded { failed: false, cause, pause_ms: None });
             release(client, guard, KnownLoss::ReportIfVerbose, supervision, reporter).await;
-            wait_for_slow_nodes(client, store).await;
             return Ok(ending?.end());
         }
 

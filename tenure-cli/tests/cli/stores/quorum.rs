@@ -131,26 +131,20 @@ fn a_run_that_waits_says_nothing_of_one_dead_node() {
 
 #[test]
 #[ignore = "ci: a busy machine could miss its time limits"]
-fn a_command_finishes_its_release_at_a_slow_node_before_it_exits() {
+fn a_run_finishes_its_release_at_a_slow_node_before_it_exits() {
     let servers = servers(3);
     let link = Link::to_redis(servers[2].port());
     let hosts = format!("{},{},127.0.0.1:{}", host(&servers[0]), host(&servers[1]), link.port());
     let store = Store::at(format!("redlock://{hosts}?node_timeout=5s"));
     assert_eq!(store.code(&["quorum", "init"]), 0);
     let slow_node = Store::at(servers[2].url());
+    let mut holder = store.hold(&["a"]);
+    eventually("the slow node has the lock", || slow_node.counts("a").0 == 1);
 
-    for subcommand in ["run", "lead"] {
-        link.delay(Duration::ZERO);
-        let started = store.path(subcommand);
-        let script = format!("touch '{}'; exec sleep 3600", started.display());
-        let mut holder = store.start(&[subcommand, subcommand, "--", "sh", "-c", &script]);
-        crate::support::wait_for_file(&started);
-        eventually("the slow node has the lock", || slow_node.counts(subcommand).0 == 1);
-        // The release now takes three round trips, because it has to load its script.
-        servers[2].command(&["SCRIPT", "FLUSH"]);
-        link.delay(Duration::from_millis(15));
-        holder.signal(rustix::process::Signal::TERM);
-        holder.child().wait().unwrap();
-        assert_eq!(slow_node.counts(subcommand), (0, 0), "{subcommand}");
-    }
+    // The release now takes three round trips, because it has to load its script.
+    servers[2].command(&["SCRIPT", "FLUSH"]);
+    link.delay(Duration::from_millis(15));
+    holder.signal(rustix::process::Signal::TERM);
+    holder.child().wait().unwrap();
+    assert_eq!(slow_node.counts("a"), (0, 0));
 }
