@@ -62,7 +62,8 @@ const CASES: [Case; 11] = [
     Case { name: "an idle client", work: Work::Nothing, connections: 1.0, requests: 0.0 },
     Case { name: "a leader", work: Work::Leader, connections: 2.0, requests: 0.4 },
     Case { name: "a standby", work: Work::Standby, connections: 2.0, requests: 2.2 },
-    Case { name: "a polling standby", work: Work::StandbyWithoutNotifications, connections: 1.0, requests: 2.5 },
+    // On Redis, it checks the server's role once a second on top of polling, so that it notices a failover.
+    Case { name: "a polling standby", work: Work::StandbyWithoutNotifications, connections: 1.0, requests: 3.2 },
     Case { name: "1 job", work: Work::Jobs { count: 1, period: MINUTE }, connections: 3.0, requests: 1.6 },
     Case { name: "6 jobs", work: Work::Jobs { count: 6, period: MINUTE }, connections: 9.0, requests: 5.5 },
     Case { name: "100 jobs", work: Work::Jobs { count: 100, period: MINUTE }, connections: 9.0, requests: 70.0 },

@@ -40,7 +40,9 @@ async fn hold(time: Duration) {
     let before = resident_bytes();
     let guards = acquire(&client, HOLDS, Some).await;
     let each = (resident_bytes() - before) as f64 / HOLDS as f64;
-    figure("memory of a held lock in its process, KiB", each / 1024.0, Limit::AtMost(1.0), &format!("{each:.0} bytes"));
+    // This is resident memory, so it includes the spare capacity of the client's tables and of the allocator.
+    let limit = Limit::AtMost(1.15);
+    figure("memory of a held lock in its process, KiB", each / 1024.0, limit, &format!("{each:.0} bytes"));
 
     // The first renewal of a lock costs the server more than the later ones. `instructions` counts it.
     tokio::time::sleep(TTL).await;

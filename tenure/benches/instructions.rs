@@ -1,12 +1,17 @@
-//! Counts the instructions that Redis runs for tenure, with valgrind. Other programs on the machine do not disturb that count.
+//! Counts the instructions that Redis runs for tenure, with valgrind. On a single server, other programs on
+//! the machine don't affect that count.
 //!
 //! Each figure is a ratio against *bare* in the same run: `SET NX PX` and a script that compares and deletes, or one that compares
 //! and extends. `REDIS_SERVER` selects another server.
 
 #![allow(clippy::disallowed_methods, reason = "benchmarks live in real time")]
 
+#[path = "instructions/callgrind.rs"]
+mod callgrind;
+#[path = "instructions/quorum.rs"]
+mod quorum;
+
 use std::collections::VecDeque;
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
@@ -15,6 +20,8 @@ use tenure::record::{Acquire, Op, Outcome, Owner, Permits, Release, Renew, Reque
 use tenure::{Client, Guard, Key};
 use testkit::bench::{Limit, figure};
 use tokio::task::JoinHandle;
+
+use crate::callgrind::Counted;
 
 const RELEASE: &str = "if redis.call('GET',KEYS[1])==ARGV[1] then return redis.call('DEL',KEYS[1]) end return 0";
 const RENEW: &str =
@@ -25,6 +32,9 @@ const HOLDS: usize = 1_000;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
+    if let Ok(url) = std::env::var(quorum::URL_OF_CHILD) {
+        return quorum::serve_orders(&url).await;
+    }
     let mut server = Server::start().await;
     let (client, bare) = (server.client().await, Bare::new(&server).await);
     let mut pair = 0.0;
@@ -46,10 +56,12 @@ async fn main() {
     }
     renew(&mut server, &client, &bare).await;
     single_holder(&mut server, &client, pair).await;
-    votes(&mut server, &client, pair).await;
-    for (waiters, limit) in [(1, 14.0), (8, 27.0), (100, 35.0)] {
+    quorum::measure(pair).await;
+    // A hand-over runs the general script three times, and each run decodes and encodes the record with its queue. No
+    // shortcut applies, so these limits only guard against regressions.
+    for (waiters, limit) in [(1, 630_000.0), (8, 1_340_000.0), (100, 1_660_000.0)] {
         let ours = hand_over(&mut server, waiters).await;
-        report(&format!("a hand-over with {waiters} waiting"), ours, pair, limit);
+        report(&format!("a hand-over with {waiters} waiting"), ours, pair, limit / pair);
     }
 }
 
@@ -128,28 +140,6 @@ async fn single_holder(server: &mut Server, client: &Client, pair: f64) {
     }
 }
 
-/// Many tasks take and release locks at a node of a quorum. `pair` is the count of a bare lock and its release.
-async fn votes(server: &mut Server, client: &Client, pair: f64) {
-    const TASKS: usize = 128;
-    const ROUNDS: usize = 10;
-    for (names, are_new) in [("reused", false), ("new", true)] {
-        let take_and_release = async |task: usize| {
-            for _ in 0..ROUNDS {
-                let fence = SystemTime::UNIX_EPOCH.elapsed().expect("it is after 1970").as_micros() as u64;
-                let name = if are_new { format!("voted{task}-{fence}") } else { format!("voted{task}") };
-                let (key, id) = (Key::new(name).expect("it is a name"), RequestId::new(fence.into()));
-                let apply = async |op| client.store().apply(&key, &op).await.expect("the server answers").outcome;
-                apply(Op::Acquire(Acquire { retention: Duration::from_secs(60), fence, ..request(id) })).await;
-                let released = apply(Op::Release(Release { fence, ..Release::new(id) })).await;
-                assert_eq!(released, Outcome::NotHeld { was: Role::Holder });
-            }
-        };
-        let ours = server.count(TASKS * ROUNDS, async || _ = join_all((0..TASKS).map(&take_and_release)).await).await;
-        let what = format!("a lock and its release at a node of a quorum, {TASKS} at once, {names} names");
-        report(&what, ours, pair, 90_000.0 / pair);
-    }
-}
-
 /// The holder releases, the first waiter confirms its grant, and a new waiter queues.
 async fn hand_over(server: &mut Server, waiters: usize) -> f64 {
     const ROUNDS: usize = 40;
@@ -217,37 +207,16 @@ impl Bare {
     }
 }
 
-/// Redis under valgrind's callgrind.
-struct Server {
-    process: Child,
-    folder: tempfile::TempDir,
-    dumps: usize,
-}
+/// A single Redis server under callgrind.
+struct Server(Counted);
 
 impl Server {
     async fn start() -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder can be made");
-        let process = Command::new("valgrind")
-            .args(["-q", "--tool=callgrind", "--callgrind-out-file=counts"])
-            .arg(testkit::redis_server())
-            .args(["--port", "0", "--unixsocket", "socket", "--save", "", "--hz", "1"])
-            .current_dir(&folder)
-            .stdout(Stdio::null())
-            .spawn()
-            .unwrap_or_else(|error| panic!("valgrind cannot be started: {error}; `cargo xtask bench` installs it"));
-        let mut server = Self { process, folder, dumps: 0 };
-        while !server.folder.path().join("socket").exists() {
-            assert!(
-                matches!(server.process.try_wait(), Ok(None)),
-                "Redis has ended under valgrind; see its output above"
-            );
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        server
+        Self(Counted::redis(0).await)
     }
 
     fn url(&self) -> String {
-        format!("unix://{}/socket", self.folder.path().display())
+        format!("unix://{}/socket", self.0.folder().display())
     }
 
     async fn client(&self) -> Client {
@@ -258,25 +227,8 @@ impl Server {
     /// The instructions for each of the `operations` of `work`, when it runs for the second time.
     async fn count(&mut self, operations: usize, mut work: impl AsyncFnMut()) -> f64 {
         work().await;
-        self.control("--zero");
+        self.0.reset();
         work().await;
-        self.control("--dump");
-        self.dumps += 1;
-        let dump = std::fs::read_to_string(self.folder.path().join(format!("counts.{}", self.dumps)));
-        let dump = dump.expect("valgrind has written its counts");
-        let total = dump.lines().find_map(|line| line.strip_prefix("summary: ")?.parse::<f64>().ok());
-        total.expect("the counts have a sum") / operations as f64
-    }
-
-    fn control(&self, order: &str) {
-        let output = Command::new("callgrind_control").arg(order).arg(self.process.id().to_string()).output();
-        assert!(output.is_ok_and(|output| output.status.success()), "callgrind_control of valgrind has failed");
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        self.0.instructions() / operations as f64
     }
 }
