@@ -75,7 +75,7 @@ async fn a_release_that_finds_an_earlier_vote_and_overtakes_the_copy_is_sent_aga
     assert_eq!(nodes[2].crowd("a"), (0, 0));
 }
 
-/// A request that is broken before its grant goes on with the same ID, although the quorum has forgotten it.
+/// If a lock is broken before the grant, the request retries with the same ID after the quorum has forgotten it.
 #[tokio::test(start_paused = true)]
 async fn a_release_that_finds_the_entry_of_a_forgotten_request_and_overtakes_the_copy_is_sent_again() {
     let nodes = nodes(3);
