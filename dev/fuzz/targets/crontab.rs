@@ -23,6 +23,8 @@ mod subcommands {
 
         use clap::{Args, Command};
 
+        use crate::shared::job_options::KeepOutput;
+
         static ROOT: LazyLock<Command> =
             LazyLock::new(|| Command::new("tenure").subcommand(super::run::Run::augment_args(Command::new("run"))));
 
@@ -34,7 +36,8 @@ mod subcommands {
             on_failure: Option<String>,
             late: Option<Duration>,
             keep_commands: bool,
-            keep_output: bool,
+            keep_output: Option<KeepOutput>,
+            check: bool,
         }
 
         impl Cron {
@@ -54,7 +57,7 @@ mod subcommands {
 
             let keep_commands = bytes.len().is_multiple_of(2);
             let late = bytes.len().is_multiple_of(3).then_some(Duration::from_secs(60));
-            let cron = Cron { file: file.path().to_owned(), late, keep_commands, ..Cron::default() };
+            let cron = Cron { file: file.path().to_owned(), late, keep_commands, check: true, ..Cron::default() };
             let _ = crontab::read(&cron, Some("memory:"), &ROOT, &|_, _| {});
         }
     }
