@@ -126,7 +126,6 @@ impl Servers {
             Kind::Postgres | Kind::PostgresQuorum => {
                 let mut servers: Vec<_> = all.map(|n| postgres(setup.connections, clock(n))).collect();
                 if let (Kind::Postgres, [primary, standby]) = (setup.kind, &mut *servers) {
-                    primary.psql("ALTER SYSTEM SET wal_keep_size = '32MB'");
                     primary.psql("ALTER SYSTEM SET wal_retrieve_retry_interval = '100ms'");
                     standby.follow(primary);
                 }

@@ -15,6 +15,9 @@ impl Postgres {
 
     /// The same, but no commit waits for it.
     pub fn follow_asynchronously(&mut self, primary: &Self) {
+        // The copy begins with a checkpoint, which would otherwise remove WAL that another standby hasn't received yet.
+        primary.psql("ALTER SYSTEM SET wal_keep_size = '32MB'");
+        primary.psql("SELECT pg_reload_conf()");
         self.kill();
         std::fs::remove_dir_all(self.dir().join("data")).expect("it has data");
         let mut copy = program("pg_basebackup", self.dir());
@@ -45,5 +48,28 @@ impl Postgres {
         self.psql(&format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'"));
         self.psql("SELECT pg_reload_conf()");
         eventually("the setting is read", || self.psql("SHOW synchronous_standby_names") == names);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Postgres;
+    use crate::eventually;
+
+    #[test]
+    #[ignore = "ci"]
+    fn a_standby_catches_up_after_another_was_added() {
+        let primary = Postgres::start_fast();
+        let mut first = Postgres::start_fast();
+        let mut second = Postgres::start_fast();
+        first.follow_asynchronously(&primary);
+
+        first.pause();
+        primary.psql("CREATE TABLE earlier ()");
+        second.follow_asynchronously(&primary);
+        primary.psql("CREATE TABLE later ()");
+        first.resume();
+
+        eventually("the first standby catches up", || first.psql("SELECT to_regclass('later')") == "later");
     }
 }
