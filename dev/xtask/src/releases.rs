@@ -26,6 +26,7 @@ const RELEASES: &[Release] = &[
     Release { version: "0.1.9", commit: "8838606", stored_format: 8 },
     Release { version: "0.1.10", commit: "b28e29e", stored_format: 8 },
     Release { version: "0.1.11", commit: "c9984597", stored_format: 9 },
+    Release { version: "0.2.0", commit: "cfb8878c", stored_format: 10 },
 ];
 
 pub(crate) const LATEST: &str = RELEASES[RELEASES.len() - 1].version;

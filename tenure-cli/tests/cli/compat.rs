@@ -55,27 +55,7 @@ const CALLS: &[&str] = &[
 ];
 
 /// What this tree has removed on purpose. Each needs an upgrade step in the changelog. Empty this list after a release.
-const REMOVED: &[&str] = &[
-    "broken holder: stderr released.was_ours boolean",
-    "name: TENURE_REQUESTS",
-    "name: tenure_lock_soonest_expiry_seconds{lock",
-    "name: tenure_lock_waiting{lock",
-    "name: tenure_store_locks_untold",
-    "name: tenure_store_soonest_expiry_seconds",
-    "name: tenure_store_waiting",
-    "run -v free -- true: stderr released.was_ours boolean",
-    "run free -- /: stderr released.was_ours boolean",
-    "run free -- false: stderr released.was_ours boolean",
-    "run free -- no-such-program: stderr released.was_ours boolean",
-    "try -v free: exit 0",
-    "try -v free: stdout free.event text",
-    "try -v free: stdout free.name text",
-    "try held: exit 75",
-    "try held: stdout busy.event text",
-    "try held: stdout busy.held_by list",
-    "try held: stdout busy.held_by[] text",
-    "try held: stdout busy.name text",
-];
+const REMOVED: &[&str] = &[];
 
 fn fixture(name: &str) -> String {
     format!("{}/../dev/compat/fixtures/{}/{name}", env!("CARGO_MANIFEST_DIR"), commit(LATEST))

@@ -20,7 +20,7 @@ struct Upgrade {
 }
 
 /// The only changes that the release's programs may need. Empty this list after a release.
-const UPGRADES: &[Upgrade] = &[];
+const UPGRADES: &[Upgrade] = &[Upgrade { file: "examples/Cargo.toml", old: "[\"sqlx-09\"]", new: "[\"sqlx\"]" }];
 
 /// The blocks on these pages of a release's manual don't compile on their own. They're excerpts from the examples.
 const EXCERPTS: [&str; 6] = ["orms.md", "protecting-writes.md", "recipes.md", "service.md", "sqlx.md", "testing.md"];

@@ -22,7 +22,7 @@ const FOLDER: &str = "target/compat";
 const PROGRAMS: [&str; 6] = ["tenure", "auto_traits", "crashes", "payer", "service", "worker"];
 const UNOPTIMISED_DEPENDENCIES: [&str; 2] = ["--config", "profile.dev.package.\"*\".opt-level=0"];
 /// The latest release's features that this tree has removed on purpose, each with its library.
-const REMOVED_FEATURES: &[(&str, &str)] = &[("tenure", "rusqlite"), ("tenure", "tokio-postgres")];
+const REMOVED_FEATURES: &[(&str, &str)] = &[("tenure", "sqlx-09"), ("tenure-fence", "sqlx-09")];
 
 pub(crate) fn main(args: &[&str]) -> Outcome {
     // The part `network` reads the options that follow it.

@@ -8,26 +8,7 @@ use crate::workspace::LIBRARIES;
 
 /// A finding is intended if it contains one of these. Each needs an upgrade step in the changelog. Empty this list
 /// after a release.
-const INTENDED: &[&str] = &[
-    // The deprecated names. A finding names the item, and the file that defined it.
-    "src/deprecated/",
-    "tenure::proto::",
-    "tenure::transaction::",
-    "tenure::Instead,",
-    "tenure::Locks,",
-    "tenure::LocksBuilder,",
-    "tenure::What,",
-    "tenure::store::Push,",
-    "tenure::store::RedisCluster,",
-    "tenure::store::Seen,",
-    "IntoWorkError",
-    "handed_on",
-    "average_hold",
-    // `timeout` returns the builder, so `Wait` has no lock options.
-    "src/client/wait_options.rs",
-    // A new field.
-    "Capabilities.incarnation",
-];
+const INTENDED: &[&str] = &[];
 
 pub(crate) fn check() -> Outcome {
     if output(&mut cargo("semver-checks --version")).is_none() {
