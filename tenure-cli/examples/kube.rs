@@ -6,7 +6,7 @@
 //! cargo run --features kubeconfig --example kube
 //! ```
 
-#[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
+#[cfg(feature = "kubeconfig")]
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let kube = kube::Client::try_default().await?;
@@ -31,7 +31,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-#[cfg(not(any(feature = "kubeconfig", tenure_kubeconfig)))]
+#[cfg(not(feature = "kubeconfig"))]
 fn main() -> Result<(), &'static str> {
     Err("this example needs kube: build it with `--features kubeconfig`")
 }

@@ -34,7 +34,7 @@ impl Error {
         Self { kind, message: message.into(), source: None }
     }
 
-    #[cfg(any(feature = "rusqlite", feature = "tokio-postgres", feature = "sqlx", feature = "sqlx-09"))]
+    #[cfg(any(feature = "rusqlite", feature = "tokio-postgres", feature = "sqlx"))]
     pub(crate) fn with_source(
         kind: ErrorKind,
         message: impl Into<String>,

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 ///
 /// # In SQL
 ///
-/// Store tokens in a `BIGINT` column. With the `tokio-postgres`, `sqlx`, `sqlx-09` or `rusqlite` feature, you can bind
+/// Store tokens in a `BIGINT` column. With the `tokio-postgres`, `sqlx` or `rusqlite` feature, you can bind
 /// a `Fence` as a parameter and read it from a row. For any other client, and for sqlx's `query!` macros, convert it:
 ///
 /// ```

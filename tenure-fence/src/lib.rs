@@ -5,7 +5,7 @@
 mod error;
 mod fence;
 mod gate;
-#[cfg(any(feature = "rusqlite", feature = "tokio-postgres", feature = "sqlx", feature = "sqlx-09"))]
+#[cfg(any(feature = "rusqlite", feature = "tokio-postgres", feature = "sqlx"))]
 mod sql;
 mod table;
 

@@ -42,51 +42,41 @@ mod for_tokio_postgres {
     }
 }
 
-/// Defines the module `$module` for one version of sqlx, whose crates are `$core` and `$postgres`.
-#[cfg(any(feature = "sqlx", feature = "sqlx-09"))]
-macro_rules! for_sqlx {
-    ($module:ident, $core:ident, $postgres:ident) => {
-        mod $module {
-            use $core::decode::Decode;
-            use $core::encode::{Encode, IsNull};
-            use $core::error::BoxDynError;
-            use $core::types::Type;
-            use $postgres::{PgArgumentBuffer, PgHasArrayType, PgTypeInfo, PgValueRef, Postgres};
-
-            use super::{from_bigint, to_bigint};
-            use crate::Fence;
-
-            impl Type<Postgres> for Fence {
-                fn type_info() -> PgTypeInfo {
-                    <i64 as Type<Postgres>>::type_info()
-                }
-            }
-
-            impl PgHasArrayType for Fence {
-                fn array_type_info() -> PgTypeInfo {
-                    <i64 as PgHasArrayType>::array_type_info()
-                }
-            }
-
-            impl Encode<'_, Postgres> for Fence {
-                fn encode_by_ref(&self, buffer: &mut PgArgumentBuffer) -> Result<IsNull, BoxDynError> {
-                    <i64 as Encode<Postgres>>::encode(to_bigint(*self)?, buffer)
-                }
-            }
-
-            impl Decode<'_, Postgres> for Fence {
-                fn decode(value: PgValueRef<'_>) -> Result<Self, BoxDynError> {
-                    Ok(from_bigint(<i64 as Decode<Postgres>>::decode(value)?)?)
-                }
-            }
-        }
-    };
-}
-
 #[cfg(feature = "sqlx")]
-for_sqlx!(for_sqlx_08, sqlx_core, sqlx_postgres);
-#[cfg(feature = "sqlx-09")]
-for_sqlx!(for_sqlx_09, sqlx_core_09, sqlx_postgres_09);
+mod for_sqlx {
+    use sqlx_core::decode::Decode;
+    use sqlx_core::encode::{Encode, IsNull};
+    use sqlx_core::error::BoxDynError;
+    use sqlx_core::types::Type;
+    use sqlx_postgres::{PgArgumentBuffer, PgHasArrayType, PgTypeInfo, PgValueRef, Postgres};
+
+    use super::{from_bigint, to_bigint};
+    use crate::Fence;
+
+    impl Type<Postgres> for Fence {
+        fn type_info() -> PgTypeInfo {
+            <i64 as Type<Postgres>>::type_info()
+        }
+    }
+
+    impl PgHasArrayType for Fence {
+        fn array_type_info() -> PgTypeInfo {
+            <i64 as PgHasArrayType>::array_type_info()
+        }
+    }
+
+    impl Encode<'_, Postgres> for Fence {
+        fn encode_by_ref(&self, buffer: &mut PgArgumentBuffer) -> Result<IsNull, BoxDynError> {
+            <i64 as Encode<Postgres>>::encode(to_bigint(*self)?, buffer)
+        }
+    }
+
+    impl Decode<'_, Postgres> for Fence {
+        fn decode(value: PgValueRef<'_>) -> Result<Self, BoxDynError> {
+            Ok(from_bigint(<i64 as Decode<Postgres>>::decode(value)?)?)
+        }
+    }
+}
 
 #[cfg(feature = "rusqlite")]
 mod for_rusqlite {

@@ -1,6 +1,6 @@
 //! The database table of fencing tokens, and its SQL statements.
 
-#[cfg(any(feature = "tokio-postgres", feature = "sqlx", feature = "sqlx-09"))]
+#[cfg(any(feature = "tokio-postgres", feature = "sqlx"))]
 mod postgres;
 #[cfg(feature = "rusqlite")]
 mod sqlite;
@@ -30,8 +30,7 @@ use crate::{Error, ErrorKind, Result};
     feature = "tokio-postgres",
     doc = "    * [`check_tokio_postgres`](Self::check_tokio_postgres) for tokio-postgres 0.7;"
 )]
-#[cfg_attr(feature = "sqlx", doc = "    * [`check_sqlx`](Self::check_sqlx) for sqlx 0.8 on Postgres;")]
-#[cfg_attr(feature = "sqlx-09", doc = "    * [`check_sqlx_09`](Self::check_sqlx_09) for sqlx 0.9 on Postgres;")]
+#[cfg_attr(feature = "sqlx", doc = "    * [`check_sqlx`](Self::check_sqlx) for sqlx on Postgres;")]
 ///     * [`postgres_statement`](Self::postgres_statement) and [`sqlite_statement`](Self::sqlite_statement) for other
 ///       clients.
 /// 3. If the check fails, roll back the transaction.
@@ -211,7 +210,7 @@ fn is_identifier(text: &str) -> bool {
 }
 
 /// Helpers shared by the checks for all databases.
-#[cfg(any(feature = "rusqlite", feature = "tokio-postgres", feature = "sqlx", feature = "sqlx-09"))]
+#[cfg(any(feature = "rusqlite", feature = "tokio-postgres", feature = "sqlx"))]
 mod shared {
     use crate::gate::no_fence_error;
     use crate::{Error, ErrorKind, Fence, Result};

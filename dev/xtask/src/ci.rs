@@ -9,8 +9,8 @@ use crate::passed::Passed;
 use crate::run::{command, output, read, run, target_folder};
 use crate::test::{self, Tier};
 use crate::{
-    NOT_RUN, Outcome, chaos, compat, floors, hosts, kubernetes, layers, lint, package, peers, publish, servers,
-    simulate, subcommands, systems, tree, versions,
+    NOT_RUN, Outcome, chaos, compat, hosts, kubernetes, layers, lint, package, peers, publish, servers, simulate,
+    subcommands, systems, tree, versions,
 };
 
 /// A step returns a remark about what it checked, or could not check.
@@ -46,8 +46,6 @@ const OF_A_RELEASE: &[Step] = &[
     ("msrv", lint::msrv),
     ("hosts", hosts::main),
     ("fuzz", || run(&mut command("dev/fuzz/lint")).map(|()| String::new())),
-    ("floors", floors::main),
-    ("cfg", kubernetes::kubeconfig_by_cfg),
     ("crates", publish::crates),
     ("servers", versions::main),
     ("compat", || compat::main(&[])),

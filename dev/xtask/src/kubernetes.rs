@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::run::{cargo, run, run_some_tests, target_folder};
+use crate::run::{cargo, run, run_some_tests};
 use crate::workspace::all_features_but_aws_lc;
 use crate::{Outcome, servers, versions};
 
@@ -26,11 +26,4 @@ pub(crate) fn kubeconfig() -> Outcome {
         run_some_tests(cargo(&format!("test --workspace {features} {tests}")).env("KUBERNETES_BIN", &programs))?;
     }
     Ok(String::new())
-}
-
-/// Checks that `--cfg tenure_kubeconfig` still compiles that code without the feature.
-pub(crate) fn kubeconfig_by_cfg() -> Outcome {
-    let mut check = cargo("check --quiet --package tenure-cli");
-    check.env("RUSTFLAGS", "--cfg tenure_kubeconfig").env("CARGO_TARGET_DIR", target_folder().join("cfg"));
-    run(&mut check).map(|()| String::new())
 }

@@ -16,10 +16,7 @@ const WITH_TLS: [&str; 3] = ["postgres,tls", "redis,tls-ring", "kubernetes,tls-a
 
 /// Arguments for `cargo tree`, and the crates that such a build must not contain.
 const LEFT_OUT: [(&str, &[&str]); 5] = [
-    (
-        "--package tenure --features etcd,kubernetes,postgres,sqlx,sqlx-09",
-        &["cc", "rustls", "rustls-pki-types", "x509-cert"],
-    ),
+    ("--package tenure --features etcd,kubernetes,postgres,sqlx", &["cc", "rustls", "rustls-pki-types", "x509-cert"]),
     ("--package tenure --features etcd,kubernetes,postgres,tls", &["aws-lc-rs", "cc", "ring"]),
     ("--package tenure --features tls-ring", &["aws-lc-rs", "tokio-postgres"]),
     ("--package tenure --features tls-aws-lc-rs", &["ring"]),

@@ -3,7 +3,7 @@
 //! | file | command |
 //! | --- | --- |
 //! | `test/` | `test`; `servers.rs` and `install.sh` install the servers that it needs |
-//! | `ci.rs` | `ci` and `release`, with steps in `lint.rs`, `tree.rs` (with `links.rs`), `subcommands.rs`, `systems.rs`, `hosts.rs`, `floors.rs` and `kubernetes.rs`; `passed.rs` remembers those of a release |
+//! | `ci.rs` | `ci` and `release`, with steps in `lint.rs`, `tree.rs` (with `links.rs`), `subcommands.rs`, `systems.rs`, `hosts.rs` and `kubernetes.rs`; `passed.rs` remembers those of a release |
 //! | `layers.rs` | `layers`; `imports.rs` reads the imports |
 //! | `simulate.rs`, `chaos.rs`, `compat/`, `tx_soak.rs`, `bench.rs` | the command of that name |
 //! | `bugs.rs` | `simulate --bugs`, `chaos --bugs` |
@@ -21,7 +21,6 @@ mod bugs;
 mod chaos;
 mod ci;
 mod compat;
-mod floors;
 mod hosts;
 mod imports;
 #[cfg(all(test, target_os = "linux"))]
@@ -74,10 +73,9 @@ cargo xtask: tests, checks and benchmarks of tenure
         features       clippy for each feature alone
         systems        clippy for Windows and macOS
         hosts          the programs of dev/hosts, which add tenure to their own tokio, sqlx or rustls, without our lock file
-        floors         the libraries' unit tests and the conformance tests, on the lowest versions that the manifests allow
         wine           the tests of dev/wine, built for Windows and run under Wine
   cargo xtask release [--skip STEP…]
-      Also runs long optimised features systems msrv hosts fuzz floors cfg crates servers compat semver interop wine simulate bugs
+      Also runs long optimised features systems msrv hosts fuzz crates servers compat semver interop wine simulate bugs
       chaos-bugs deb package, and ends with one table.
       A step that cannot run on this machine fails, unless it is skipped. Another run on the same commit leaves out the
       checks that have passed, except advisories; delete target/passed to repeat them. Without a git host, ADVISORY_DB=/folder

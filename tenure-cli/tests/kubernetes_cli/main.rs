@@ -6,7 +6,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests run in real time")]
 
 mod doctor;
-#[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
+#[cfg(feature = "kubeconfig")]
 mod kubeconfig;
 mod subcommands;
 #[path = "../cli/support/mod.rs"]

@@ -9,7 +9,7 @@ use crate::support::{Running, Store, eventually, number_in, text, with_mounts};
 use crate::{SERVER, ends_with, has, read, tenure};
 
 #[test]
-#[cfg_attr(any(feature = "kubeconfig", tenure_kubeconfig), ignore = "ci: this build reads a kubeconfig")]
+#[cfg_attr(feature = "kubeconfig", ignore = "ci: this build reads a kubeconfig")]
 fn outside_a_pod_a_build_without_kube_names_the_ways_out() {
     let store = Store::at("kubernetes://shop".to_owned());
     has(&ends_with(64, &mut tenure(&store, "ls")), &["--features kubeconfig", "kubectl proxy"]);

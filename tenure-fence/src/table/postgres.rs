@@ -11,46 +11,6 @@ use crate::{Error, ErrorKind, Fence, Result};
 const FAIL_TRANSACTION: &str = "DO $$ BEGIN RAISE EXCEPTION USING ERRCODE = 'TF409', \
     MESSAGE = 'tenure: a fencing token was too old, so this transaction cannot be committed'; END $$";
 
-/// The body of the check, for each version of sqlx.
-///
-/// * `$core` is that version's core crate.
-/// * `$to_sql` converts a `&str` into whatever that version's `query` accepts.
-/// * The other arguments are the calling method's `self` and parameters.
-#[cfg(any(feature = "sqlx", feature = "sqlx-09"))]
-macro_rules! check_sqlx {
-    ($core:ident, $to_sql:path, $table:ident, $tx:ident, $resource:ident, $fence:ident) => {{
-        use $core::{connection::Connection, executor::Executor, query::query, row::Row};
-        let fence_number = validate_and_convert_fence($resource, $fence)?;
-        if !$tx.is_in_transaction() {
-            let message = "the fence was not checked, because the connection is not in a transaction: pass `&mut tx`";
-            return Err(Error::new(ErrorKind::Invalid, message));
-        }
-
-        let explain = |error: $core::error::Error| {
-            let sqlstate = error.as_database_error().and_then(|error| error.code()).map(|code| code.into_owned());
-            $table.explain_postgres(sqlstate.as_deref(), error)
-        };
-        let statement = $table.postgres_statement();
-        // Behind a connection pooler, a cached statement would linger on a connection that other programs use.
-        let check = query($to_sql(statement.as_str())).persistent(false).bind($resource).bind(fence_number);
-        // Call `execute` on the connection rather than the query, or the compiler can't prove this future is `Send`.
-        let changed_rows = $tx.execute(check).await.map_err(explain)?.rows_affected();
-        if changed_rows == 1 {
-            return Ok(());
-        }
-
-        // The token is stale. We only read the newest one for the error message, so ignore any failure.
-        let newest_statement = $table.select_newest_fence_statement();
-        let select_newest = query($to_sql(newest_statement.as_str())).persistent(false).bind($resource);
-        let newest = match $tx.fetch_optional(select_newest).await {
-            Ok(Some(row)) => row.try_get(0).ok(),
-            Ok(None) | Err(_) => None,
-        };
-        let _ = $tx.execute(FAIL_TRANSACTION).await;
-        Err(stale_error($resource, $fence, newest))
-    }};
-}
-
 impl FenceTable {
     /// Checks `fence` for `resource` as part of a tokio-postgres transaction.
     ///
@@ -114,7 +74,7 @@ impl FenceTable {
         Err(stale_error(resource, fence, newest))
     }
 
-    /// Checks `fence` for `resource` as part of a sqlx 0.8 transaction.
+    /// Checks `fence` for `resource` as part of a sqlx transaction.
     ///
     /// The token is accepted unless a newer one has been committed. The check waits while another transaction for the
     /// same resource is open.
@@ -143,34 +103,35 @@ impl FenceTable {
     /// If you drop the future, the token may already have been accepted in the transaction, so drop that too.
     #[cfg(feature = "sqlx")]
     pub async fn check_sqlx(&self, tx: &mut sqlx_postgres::PgConnection, resource: &str, fence: Fence) -> Result<()> {
-        check_sqlx!(sqlx_core, std::convert::identity, self, tx, resource, fence)
-    }
+        use sqlx_core::{connection::Connection, executor::Executor, query::query, row::Row, sql_str::AssertSqlSafe};
+        let fence_number = validate_and_convert_fence(resource, fence)?;
+        if !tx.is_in_transaction() {
+            let message = "the fence was not checked, because the connection is not in a transaction: pass `&mut tx`";
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
 
-    /// Checks `fence` for `resource` as part of a sqlx 0.9 transaction.
-    ///
-    /// The token is accepted unless a newer one has been committed. The check waits while another transaction for the
-    /// same resource is open.
-    ///
-    /// # Errors
-    ///
-    /// * [`ErrorKind::Stale`] if the token is too old.
-    /// * [`ErrorKind::Retry`] if the transaction has to be retried.
-    /// * [`ErrorKind::Invalid`] if the table doesn't exist, the user lacks permission, or the connection isn't in a
-    ///   transaction.
-    ///
-    /// Don't commit the transaction after any error.
-    ///
-    /// # Cancel safety
-    ///
-    /// If you drop the future, the token may already have been accepted in the transaction, so drop that too.
-    #[cfg(feature = "sqlx-09")]
-    pub async fn check_sqlx_09(
-        &self,
-        tx: &mut sqlx_postgres_09::PgConnection,
-        resource: &str,
-        fence: Fence,
-    ) -> Result<()> {
-        check_sqlx!(sqlx_core_09, sqlx_core_09::sql_str::AssertSqlSafe, self, tx, resource, fence)
+        let explain = |error: sqlx_core::error::Error| {
+            let sqlstate = error.as_database_error().and_then(|error| error.code()).map(|code| code.into_owned());
+            self.explain_postgres(sqlstate.as_deref(), error)
+        };
+        let statement = self.postgres_statement();
+        // Behind a connection pooler, a cached statement would linger on a connection that other programs use.
+        let check = query(AssertSqlSafe(statement)).persistent(false).bind(resource).bind(fence_number);
+        // Call `execute` on the connection rather than the query, or the compiler can't prove this future is `Send`.
+        let changed_rows = tx.execute(check).await.map_err(explain)?.rows_affected();
+        if changed_rows == 1 {
+            return Ok(());
+        }
+
+        // The token is stale. We only read the newest one for the error message, so ignore any failure.
+        let newest_statement = self.select_newest_fence_statement();
+        let select_newest = query(AssertSqlSafe(newest_statement)).persistent(false).bind(resource);
+        let newest = match tx.fetch_optional(select_newest).await {
+            Ok(Some(row)) => row.try_get(0).ok(),
+            Ok(None) | Err(_) => None,
+        };
+        let _ = tx.execute(FAIL_TRANSACTION).await;
+        Err(stale_error(resource, fence, newest))
     }
 
     fn select_newest_fence_statement(&self) -> String {

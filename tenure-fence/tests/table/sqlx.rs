@@ -75,19 +75,13 @@ async fn sqlx_refuses_a_check_without_a_transaction() {
     assert_eq!(newest("sqlx_outside").await, None);
 }
 
-#[cfg(feature = "sqlx-09")]
 #[tokio::test]
-async fn both_versions_of_sqlx_check_through_a_pooler() {
-    use sqlx_core_09::connection::Connection as _;
+async fn sqlx_checks_through_a_pooler() {
     let (table, pooler) = (table("sqlx_pooled").await, testkit::PgBouncer::start(server()));
     for (fence, expected) in [(5, None), (6, None), (4, Some(ErrorKind::Stale))] {
         let mut connection = PgConnection::connect(&pooler.url()).await.unwrap();
         let mut tx = connection.begin().await.unwrap();
         assert_eq!(kind(table.check_sqlx(&mut tx, "r", Fence::new(fence)).await), expected);
-        tx.rollback().await.unwrap();
-        let mut connection = sqlx_postgres_09::PgConnection::connect(&pooler.url()).await.unwrap();
-        let mut tx = connection.begin().await.unwrap();
-        assert_eq!(kind(table.check_sqlx_09(&mut tx, "r", Fence::new(fence)).await), expected);
         let _ = tx.commit().await;
     }
     assert_eq!(newest("sqlx_pooled").await, Some(6));

@@ -47,33 +47,25 @@ async fn tokio_postgres_binds_and_reads_a_token() {
     assert_says(&client.query_one("SELECT $1::integer", &[&Fence::new(1)]).await.unwrap_err(), "cannot convert");
 }
 
-macro_rules! sqlx_test {
-    ($name:ident, $core:ident, $postgres:ident) => {
-        #[tokio::test]
-        async fn $name() {
-            use $core::connection::Connection;
-            use $core::query::query;
-            use $core::row::Row;
+#[tokio::test]
+async fn sqlx_binds_and_reads_a_token() {
+    use sqlx_core::connection::Connection;
+    use sqlx_core::query::query;
+    use sqlx_core::row::Row;
 
-            let connection = &mut $postgres::PgConnection::connect(&server().url()).await.unwrap();
-            for (fence, text) in STORABLE {
-                let select = query("SELECT $1, $1::text, $2").bind(fence).bind(vec![fence]);
-                let row = select.fetch_one(&mut *connection).await.unwrap();
-                assert_eq!((row.get::<Fence, _>(0), row.get::<&str, _>(1)), (fence, text));
-                assert_eq!(row.get::<Vec<Fence>, _>(2), [fence]);
-            }
+    let connection = &mut sqlx_postgres::PgConnection::connect(&server().url()).await.unwrap();
+    for (fence, text) in STORABLE {
+        let select = query("SELECT $1, $1::text, $2").bind(fence).bind(vec![fence]);
+        let row = select.fetch_one(&mut *connection).await.unwrap();
+        assert_eq!((row.get::<Fence, _>(0), row.get::<&str, _>(1)), (fence, text));
+        assert_eq!(row.get::<Vec<Fence>, _>(2), [fence]);
+    }
 
-            let too_large = query("SELECT $1").bind(TOO_LARGE).fetch_one(&mut *connection).await;
-            assert_says(&too_large.unwrap_err(), TOO_LARGE_MESSAGE);
-            let row = query("SELECT -1::bigint").fetch_one(&mut *connection).await.unwrap();
-            assert_says(&row.try_get::<Fence, _>(0).unwrap_err(), NEGATIVE_MESSAGE);
-        }
-    };
+    let too_large = query("SELECT $1").bind(TOO_LARGE).fetch_one(&mut *connection).await;
+    assert_says(&too_large.unwrap_err(), TOO_LARGE_MESSAGE);
+    let row = query("SELECT -1::bigint").fetch_one(&mut *connection).await.unwrap();
+    assert_says(&row.try_get::<Fence, _>(0).unwrap_err(), NEGATIVE_MESSAGE);
 }
-
-sqlx_test!(sqlx_binds_and_reads_a_token, sqlx_core, sqlx_postgres);
-#[cfg(feature = "sqlx-09")]
-sqlx_test!(sqlx_09_binds_and_reads_a_token, sqlx_core_09, sqlx_postgres_09);
 
 #[test]
 fn rusqlite_binds_and_reads_a_token() {

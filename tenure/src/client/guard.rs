@@ -299,7 +299,7 @@ impl Guard {
     /// before it commits. For a shared lock, it only retains this guard's own permits.
     ///
     /// The lock must be stored in the same database, using [`store::Postgres`](crate::store::Postgres). You can pass a
-    /// `tokio-postgres` transaction or, with the `sqlx-09` or `sqlx` feature, a sqlx transaction.
+    /// `tokio-postgres` transaction or, with the `sqlx` feature, a sqlx transaction.
     ///
     /// ```no_run
     /// # async fn example(client: &tenure::Client, database: &mut tokio_postgres::Client)

@@ -2,11 +2,11 @@
 //! `kubeconfig.rs` selects the cluster and `connection.rs` connects to it using kube. The other files in this directory
 //! are only compiled with the `kubeconfig` feature.
 
-#[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
+#[cfg(feature = "kubeconfig")]
 mod as_kubectl;
-#[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
+#[cfg(feature = "kubeconfig")]
 mod connection;
-#[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
+#[cfg(feature = "kubeconfig")]
 mod kubeconfig;
 
 use std::sync::OnceLock;
@@ -16,7 +16,7 @@ use tenure::Result;
 use tenure::internals::{KubernetesUrl, without_secrets};
 use tenure::store::Kubernetes;
 
-#[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
+#[cfg(feature = "kubeconfig")]
 use self::connection::open as open_by_kubeconfig;
 use crate::shared::output::Output;
 
@@ -32,10 +32,7 @@ pub(crate) async fn open(url: &str) -> Result<Kubernetes> {
 
 /// The cluster selected by a kubeconfig.
 #[derive(Clone, Debug, Serialize)]
-#[cfg_attr(
-    not(any(feature = "kubeconfig", tenure_kubeconfig)),
-    allow(dead_code, reason = "this build cannot read a kubeconfig")
-)]
+#[cfg_attr(not(feature = "kubeconfig"), allow(dead_code, reason = "this build cannot read a kubeconfig"))]
 pub(super) struct Cluster {
     pub(super) context: String,
     pub(super) server: String,
@@ -60,7 +57,7 @@ pub(super) fn describe(url: &str) -> (String, Option<Cluster>) {
         url.trim_end_matches('?').to_owned()
     };
 
-    #[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
+    #[cfg(feature = "kubeconfig")]
     if parsed.needs_kubeconfig()
         && let Ok(kubeconfig::Context { name, server, namespace, .. }) = kubeconfig::context_of_process()
     {
@@ -73,7 +70,7 @@ pub(super) fn describe(url: &str) -> (String, Option<Cluster>) {
 
 /// Warns if the kubeconfig now selects a different cluster or namespace from the one inherited through [`VARIABLE`]. We
 /// keep the inherited one, but only the user knows which was intended.
-#[cfg(any(feature = "kubeconfig", tenure_kubeconfig))]
+#[cfg(feature = "kubeconfig")]
 pub(crate) fn warn_if_overruled(url: &str, out: Output) {
     let Ok(parsed) = KubernetesUrl::parse(url) else { return };
     if !parsed.needs_kubeconfig() {
@@ -84,7 +81,7 @@ pub(crate) fn warn_if_overruled(url: &str, out: Output) {
     }
 }
 
-#[cfg(not(any(feature = "kubeconfig", tenure_kubeconfig)))]
+#[cfg(not(feature = "kubeconfig"))]
 pub(crate) fn warn_if_overruled(_url: &str, _out: Output) {}
 
 /// Returns the environment variable that pins a child `tenure` to our cluster and namespace, whatever its working
@@ -93,7 +90,7 @@ pub(crate) fn context_variable() -> Option<(&'static str, &'static str)> {
     Some((VARIABLE, CONTEXT.get()?))
 }
 
-#[cfg(not(any(feature = "kubeconfig", tenure_kubeconfig)))]
+#[cfg(not(feature = "kubeconfig"))]
 async fn open_by_kubeconfig(_url: &KubernetesUrl) -> Result<Kubernetes> {
     Err(tenure::Error::new(
         tenure::ErrorKind::Invalid,

@@ -14,7 +14,7 @@ use crate::store::builtin::postgres::sqlstate::{is_away, may_follow_commit};
 /// An existing Postgres connection, pool or transaction that can run statements.
 ///
 /// This trait is implemented for `tokio-postgres` clients and transactions. It's also implemented for sqlx pools,
-/// connections and transactions: enable the `sqlx` feature for sqlx 0.8, or `sqlx-09` for 0.9. For anything else,
+/// connections and transactions: enable the `sqlx` feature. For anything else,
 /// implement its one method on a wrapper type, as `examples/postgres_pool.rs` does for `deadpool-postgres`.
 #[async_trait]
 pub trait PostgresClient: Send {
