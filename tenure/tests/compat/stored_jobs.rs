@@ -96,7 +96,9 @@ pub(crate) fn check(release: &str, client: &Client) {
     if format >= 5 {
         check_gap(client);
         check_triggers(client);
-        if format == 5 { check_claim(client) } else { check_marks(client) }
+    }
+    if format >= 6 {
+        check_marks(client);
     }
     if format >= 9 {
         check_stopped(client);
@@ -160,35 +162,20 @@ fn check_gap(client: &Client) {
     assert_eq!((gap.slots, gap.reason), (Some(slots), GapReason::NotStarted));
 }
 
-/// Version 0.1.3 claims an alert before it reports it.
-fn check_claim(client: &Client) {
-    assert!(next_alert(client, Reporter::Hook).is_none(), "the release has reported this alert already");
-    let notes = client.store().note_store().unwrap();
-    block_on(notes.remove(&note_of_missed(client, "alerts"))).unwrap();
-    assert!(next_alert(client, Reporter::Log).is_some(), "only the claim has kept the alert back");
-}
-
-/// Later releases mark the alerts that they have reported.
 fn check_marks(client: &Client) {
     let notes = client.store().note_store().unwrap();
     let key = note_of_missed(client, "reported");
     let marks = || block_on(notes.get(&key)).unwrap().unwrap();
     let stored = marks();
-    assert!(next_alert(client, Reporter::Hook).is_none(), "the release has reported this alert already");
+    assert!(next_alert(client).is_none(), "the release has reported this alert already");
     assert_eq!(marks(), stored, "this version has not understood the marks");
     block_on(notes.remove(&key)).unwrap();
-    assert!(next_alert(client, Reporter::Hook).is_some(), "only the marks have kept the alert back");
+    assert!(next_alert(client).is_some(), "only the marks have kept the alert back");
 }
 
-#[derive(PartialEq)]
-enum Reporter {
-    Hook,
-    Log,
-}
-
-fn next_alert(client: &Client, reporter: Reporter) -> Option<Alert> {
+fn next_alert(client: &Client) -> Option<Alert> {
     let plan = Plan::new(client, "missed", Schedule::every(PERIOD, None).unwrap(), 1, None).unwrap();
-    block_on(plan.with_hook(reporter == Reporter::Hook).alerts().next()).unwrap()
+    block_on(plan.with_hook(true).alerts().next()).unwrap()
 }
 
 /// The key of the note that has this part of the job `missed`.

@@ -240,7 +240,7 @@ fn a_port_in_use_is_an_error_and_a_signal_ends_the_exporter_with_0() {
 fn the_exporter_has_a_prefix_and_metrics_that_can_be_turned_off() {
     let store = Store::sqlite();
     let _holder = store.hold(&["x"]);
-    let figures = Exporter::start(&store, &["--prefix", "shop", "--disable", "deprecated"]).scrape();
+    let figures = Exporter::start(&store, &["--prefix", "shop"]).scrape();
     assert!(figures.keys().all(|name| name.starts_with("shop_") && !name.contains("waiting")), "{figures:?}");
     assert_eq!(figures["shop_lock_holders x"], 1.0);
     let figures = Exporter::start(&store, &["--disable", "locks,jobs"]).scrape();

@@ -28,7 +28,6 @@ use std::future::pending;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use serde_json::Value;
 use tokio::sync::Notify;
 
 use self::alarm::Alarm;
@@ -349,7 +348,7 @@ impl Alerts {
             return marks;
         }
 
-        let first = self.first_marks(state, earlier.as_ref()).await;
+        let first = Self::first_marks(state, earlier.as_ref());
         let create = |marks: &mut Option<Marks>| {
             // Another machine may have created them in the meantime.
             if marks.is_none() {
@@ -363,27 +362,13 @@ impl Alerts {
     /// Builds a job's initial marks. Everything that has ended in `state` counts as reported, so that a new hook gets
     /// no old alerts. If the store has lost our `earlier` marks, the hook isn't new, so a run that they hadn't seen
     /// still gets its alert.
-    async fn first_marks(&self, state: &State, earlier: Option<&Marks>) -> Marks {
+    fn first_marks(state: &State, earlier: Option<&Marks>) -> Marks {
         let run = state.run.clone().unwrap_or_default();
-        // A 0.1.3 client may already have reported alerts. Instead of marks, it stores a list such as `[{"fence": 7},
-        // {"fence": 9}]`, for the last overdue alert and the last interrupted alert. Each fence identifies the job's
-        // latest run at the time of that alert.
-        let old_reports = match Companion::<Value>::read(&self.client, &self.key, Part::Claims, ReadFor::Display).await
-        {
-            Ok(stored) => stored.data,
-            Err(_) => Value::Null,
-        };
-        let overdue_report = &old_reports[0];
-        let interruption_report = &old_reports[1];
-
-        // Fences increase with every run, so the marks use them to identify runs.
         let is_unseen = earlier.is_some_and(|marks| marks.is_new(&RunInfo::of_past(run.clone())));
-        let is_run_reported = (run.ended.is_some() && !is_unseen) || interruption_report["fence"] == run.fence;
+        let is_run_reported = run.ended.is_some() && !is_unseen;
+        // Fences increase with every run, so the marks use them to identify runs.
         let first_unreported_fence = if is_run_reported { run.fence.saturating_add(1) } else { run.fence };
-        // If the job was reported as overdue while `run` was its latest run, that alert was about the slot after `run`.
-        let is_next_slot_reported = overdue_report["fence"] == run.fence;
-        let last_reported_slot = if is_next_slot_reported { state.timetable.next } else { run.slot() };
-        Marks::new(first_unreported_fence, last_reported_slot)
+        Marks::new(first_unreported_fence, run.slot())
     }
 
     /// Reads the history, and starts a try if an alert is due.

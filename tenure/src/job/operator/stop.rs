@@ -21,7 +21,7 @@ use crate::job::plan::repeat_in_outage;
 use crate::job::stored::history::History;
 use crate::job::stored::holder::{self, HeldBy};
 use crate::job::stored::info::{Observed, RunInfo, RunResult, observe_run};
-use crate::job::stored::state::{CANCELLED, Record, State, StopRequest, shorten};
+use crate::job::stored::state::{Record, State, StopRequest, shorten};
 use crate::job::stored::wake;
 use crate::job::time::clock::{Clock, micros};
 
@@ -191,8 +191,8 @@ async fn may_get_another_attempt(client: &Client, key: &Key, state: &State) -> R
 fn was_cancelled(run: &RunInfo, state: &State) -> bool {
     match state.last_stop {
         Some(stop) if stop.fence == run.fence.get() => stop.was_cancelled,
-        // An earlier release ran the attempt, or has dropped the field since.
-        _ => run.cause().is_some_and(|cause| cause.ends_with(&format!("({CANCELLED})"))),
+        // Up to storage format 9, only the cause shows it.
+        _ => run.cause().is_some_and(|cause| cause.ends_with("(the work was cancelled)")),
     }
 }
 

@@ -22,7 +22,7 @@ use crate::base::loss::Loss;
 use crate::base::one_line::OneLine;
 use crate::client::commit::Transaction;
 use crate::client::guard::Guard;
-use crate::job::stored::state::{CANCELLED, cause_of_break};
+use crate::job::stored::state::cause_of_break;
 use crate::leader::panics::panicked;
 use crate::leader::work::{WorkError, with_causes};
 
@@ -201,7 +201,9 @@ impl WorkEnd {
             (Some(Err(error)), None) => Self::Failed(error),
             (Some(Ok(())), Some(stop)) => Self::Stopped(stop.cause("the work returned")),
             (Some(Err(error)), Some(stop)) => Self::Stopped(stop.cause(&with_causes(error.as_ref()))),
-            (None, stop) => Self::Cancelled(stop.expect("only a stop cancels the work").cause(CANCELLED)),
+            (None, stop) => {
+                Self::Cancelled(stop.expect("only a stop cancels the work").cause("the work was cancelled"))
+            }
         }
     }
 

@@ -1,9 +1,6 @@
 //! A job's additional notes, or *companions*: its pause, history, alerts, output and source.
 //!
 //! A companion's version counts its writes, so a write only succeeds if nobody else has written since the read.
-//!
-//! 0.1.1 clients list every note as a job, so each companion also parses as the state of a job that has never run and
-//! is never overdue.
 
 use std::sync::Arc;
 
@@ -17,15 +14,14 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::base::one_line::OneLine;
 use crate::client::client::Client;
-use crate::record::Micros;
 use crate::store::Note;
 
 /// Users filter their logs by this name, so it doesn't follow the module path.
 const LOG_TARGET: &str = "tenure::job::companion";
 
 const PREFIX: &str = "tenure-job:";
-/// A time in the year 2255.
-const NEVER: Micros = 9_000_000_000_000_000;
+/// A 0.2.0 client adds up to this many bytes when it rewrites a companion, and the result must still fit in a note.
+const HEADROOM: usize = 112;
 /// The maximum number of history pages.
 pub(in crate::job) const PAGES: usize = 6;
 /// How many times a companion's server must fail, while its job's server responds, before it counts as down.
@@ -37,7 +33,7 @@ pub(in crate::job) enum Part {
     Failure,
     Page(usize),
     Gaps,
-    /// The alert claims written by 0.1.3. This version only reads them.
+    /// The alert claims of storage format 5. They are only ever deleted.
     Claims,
     /// The marks of the alerts that a hook has reported.
     Reported,
@@ -73,7 +69,6 @@ impl Part {
             Self::Failure => "failure".to_owned(),
             Self::Page(number) => format!("runs{number}"),
             Self::Gaps => "gaps".to_owned(),
-            // This name dates from 0.1.3.
             Self::Claims => "alerts".to_owned(),
             Self::Reported => "reported".to_owned(),
             Self::Logged => "logged".to_owned(),
@@ -216,25 +211,14 @@ pub(in crate::job) struct Companion<T> {
     pub(in crate::job) is_damaged: bool,
 }
 
-/// A companion's stored value. The fields before `data` let 0.1.1 clients parse it as a job's state.
-#[derive(Serialize)]
-struct Written<'a, T> {
-    schedule: &'static str,
-    since: Micros,
-    next: Micros,
-    overdue: Micros,
-    revision: u32,
-    data: &'a T,
-}
-
-#[derive(Deserialize)]
-struct Read<T> {
+/// A companion's stored value. Notes of storage formats up to 10 have other fields too, which mean nothing.
+#[derive(Serialize, Deserialize)]
+struct Stored<T> {
     data: T,
 }
 
-fn encode<T: Serialize>(revision: u32, data: &T) -> Vec<u8> {
-    let written = Written { schedule: "(data of a job)", since: 0, next: NEVER, overdue: NEVER, revision, data };
-    serde_json::to_vec(&written).expect("text and numbers can be encoded")
+fn encode<T: Serialize>(data: &T) -> Vec<u8> {
+    serde_json::to_vec(&Stored { data }).expect("text and numbers can be encoded")
 }
 
 /// Whether the data fits in a companion.
@@ -244,8 +228,7 @@ pub(in crate::job) fn fits(data: &impl Serialize) -> bool {
 
 /// Like [`fits`], but leaves `spare` bytes free.
 pub(in crate::job) fn fits_with_spare(data: &impl Serialize, spare: usize) -> bool {
-    let longest_revision = u32::MAX;
-    encode(longest_revision, data).len() + spare <= Note::MAX
+    encode(data).len() + HEADROOM + spare <= Note::MAX
 }
 
 /// Returns the data with the longest texts that fit in a companion. `shortened` builds it for a given character limit
@@ -267,8 +250,8 @@ pub(in crate::job) fn shorten_to_fit_with_spare<T: Serialize>(shortened: impl Fn
 
 /// `None` if the note is damaged.
 pub(in crate::job) fn data_of<T: DeserializeOwned>(note: &Note) -> Option<T> {
-    let read: Read<T> = serde_json::from_slice(&note.value).ok()?;
-    Some(read.data)
+    let stored: Stored<T> = serde_json::from_slice(&note.value).ok()?;
+    Some(stored.data)
 }
 
 fn read_note<'a>(client: &'a Client, key: &'a Key, purpose: ReadFor) -> BoxFuture<'a, Result<Option<Note>>> {
@@ -310,7 +293,7 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
 
     /// The note that [`write_and_reload`](Self::write_and_reload) has written.
     pub(in crate::job) fn note(&self) -> Result<Note> {
-        Note::new(self.version, encode(self.version as u32, &self.data))
+        Note::new(self.version, encode(&self.data))
     }
 
     /// Writes the data unless `should_stay` returns `true` for the stored data, which is rechecked after a lost race.
@@ -335,15 +318,16 @@ impl<T: Default + Serialize + DeserializeOwned> Companion<T> {
 
     /// Writes the data, and returns `false` if another write came first. Either way, `self` then holds what's stored.
     pub(in crate::job) async fn write_and_reload(&mut self, client: &Client, data: &T) -> Result<bool> {
-        let next_version = if self.version < u128::from(u32::MAX) {
-            self.version as u32 + 1
-        } else {
-            // 0.1.1 clients can't read a version above `u32::MAX`, so delete the note and start again from 1.
-            remove(client, &self.key).await?;
-            1
+        let next_version = match self.version.checked_add(1) {
+            Some(next_version) => next_version,
+            // Only a damaged note has the highest version.
+            None => {
+                remove(client, &self.key).await?;
+                1
+            }
         };
 
-        let note = Note::new(u128::from(next_version), encode(next_version, data))?;
+        let note = Note::new(next_version, encode(data))?;
         let stored = raise_note(client, &self.key, note.clone()).await?;
         self.set_from(&stored);
         Ok(stored == note)

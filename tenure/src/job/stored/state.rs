@@ -10,9 +10,6 @@
 //! The store only accepts a higher version, so one machine wins each attempt, even if the lock fails. The revision
 //! records other changes, such as a new schedule. A step that is written at the same moment overwrites such a change,
 //! so everything that must never be lost is in a [companion](super::companion).
-//!
-//! 0.1.1 clients use the same note. They compute its version in the same way, and drop the fields that they do not
-//! know.
 
 use std::ops::Not;
 
@@ -43,11 +40,8 @@ pub(in crate::job) const MAX_TEXT: usize = 200;
 pub(in crate::job) const MAX_ROUNDS: u32 = 16;
 /// The cause of an attempt that recorded no end.
 pub(in crate::job) const INTERRUPTED: &str = "its process died or was cut off";
-/// The phrase in the cause of an attempt with [leftovers](Record::has_leftovers). It must never change, because earlier
-/// releases rely on it, and drop [`Record::leftovers`] when they write the state.
-pub(in crate::job) const LEFTOVERS: &str = "; its remaining processes kept the lock";
-/// The phrase in a stopped attempt's cause if its future was dropped. Earlier releases record no other sign of that.
-pub(in crate::job) const CANCELLED: &str = "the work was cancelled";
+/// Up to storage format 9, this phrase in an attempt's cause is the only sign of [leftovers](Record::has_leftovers).
+const FORMAT_9_LEFTOVERS: &str = "; its remaining processes kept the lock";
 /// How many [stopped](State::stopped) attempts the state remembers.
 const MAX_STOPPED: usize = 8;
 
@@ -101,7 +95,7 @@ pub(in crate::job) struct Timetable {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(in crate::job) struct Record {
     /// The slot plus `retries` microseconds. A retry needs a higher version, and no step is higher than a success, so
-    /// it raises the slot part of the version instead. 0.1.1 clients treat that as a later slot, and start nothing.
+    /// it raises the slot part of the version instead.
     #[serde(rename = "slot")]
     pub(in crate::job) position: Micros,
     /// How many retries and triggers an operator has added to the slot.
@@ -121,8 +115,8 @@ pub(in crate::job) struct Record {
     pub(in crate::job) exit_code: Option<u8>,
     /// Why it failed. Without `ended`, this is set if an operator is about to break its lock, or has done so.
     pub(in crate::job) error: Option<String>,
-    /// Whether it failed with [leftovers](Self::has_leftovers). This is set for every failure, unless an earlier release
-    /// wrote the record.
+    /// Whether it failed with [leftovers](Self::has_leftovers). Since storage format 10, this is set for every
+    /// failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::job) leftovers: Option<bool>,
     /// Whether its [leftovers](Self::has_leftovers) have exited while it still held the lock.
@@ -251,7 +245,8 @@ impl Record {
     /// Whether it was recorded as failed while processes of its killed command were still alive. They may still be
     /// working, and keep the job's lock held until they exit.
     pub(in crate::job) fn has_leftovers(&self) -> bool {
-        let has_phrase = || self.ended.is_some() && self.error.as_ref().is_some_and(|cause| cause.contains(LEFTOVERS));
+        let has_phrase =
+            || self.ended.is_some() && self.error.as_ref().is_some_and(|cause| cause.contains(FORMAT_9_LEFTOVERS));
         self.leftovers.unwrap_or_else(has_phrase)
     }
 
