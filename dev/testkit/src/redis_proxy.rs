@@ -17,6 +17,8 @@ pub enum Handling {
     FailAfter(&'static str),
     /// The client gets the server's text reply without the lines that start with this prefix.
     DropLines(&'static str),
+    /// The client gets this text, and the server never sees the command.
+    Answer(&'static str),
     /// The server runs the command's script with this Lua code in front of it. Give this for every command, so that
     /// loading a script and calling it agree.
     Prelude(&'static str),
@@ -111,6 +113,7 @@ fn serve(client: TcpStream, ports: &[u16], shard_of: fn(&str) -> usize, rule: &M
                 format!("-{error}\r\n").into_bytes()
             }
             Handling::DropLines(prefix) => without_lines(&server.ask(&command)?, prefix),
+            Handling::Answer(text) => bulk(text),
             Handling::Prelude(prelude) => server.ask_with_prelude(&command, &words, prelude)?,
         };
         client.stream.write_all(&reply)?;

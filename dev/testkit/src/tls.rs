@@ -56,6 +56,14 @@ impl Certificates {
         certificates
     }
 
+    /// The server's certificate is self-signed, with a new key for these options of `openssl req`.
+    pub fn with_server_key(options: &str) -> Self {
+        let certificates = Self::new();
+        certificates
+            .openssl(&format!("req -x509 -nodes {options} -keyout server.key -subj /CN=localhost -out server.pem"));
+        certificates
+    }
+
     /// Server and client have certificates without extensions, for which OpenSSL before 3.2 uses X.509 version 1.
     pub fn version_1() -> Self {
         let certificates = Self::new();

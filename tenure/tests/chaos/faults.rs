@@ -91,6 +91,7 @@ impl Field {
             SlotMigration => failover::migration(&self.deployment.servers(), &mut self.chance),
             Slow => self.slow(),
             Full => self.fill(one),
+            PoolMode => self.switch_pool_mode(),
             Upkeep(routine) => {
                 routine.happen(&self.deployment, &LOCKS);
                 done()
@@ -161,6 +162,15 @@ impl Field {
         let lost = link.carried().lost - before;
         let evidence = format!("{lost} connections to the full node {one} broke");
         Ok(if lost > 0 && (redis.is_some() || !sessions.is_empty()) { Ok(evidence) } else { Err(evidence) })
+    }
+
+    fn switch_pool_mode(&mut self) -> Result<Evidence, Interrupted> {
+        let length = self.chance.millis(2_000, 4_000);
+        let pooler = self.deployment.pooler.as_ref().expect("the topology has a pooler");
+        pooler.reload("pool_mode = transaction");
+        rest(length)?;
+        pooler.reload("pool_mode = session");
+        Ok(Ok(format!("the pooler was in transaction mode for {length:?}")))
     }
 
     fn stop_client(&mut self, least: u64, most: u64) -> Result<Evidence, Interrupted> {

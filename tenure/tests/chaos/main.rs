@@ -63,6 +63,7 @@ const SHORT: &[(Topology, Nemesis)] = &[
     (Topology::Cluster, Nemesis::SlotMigration),
     (Topology::Postgres, Nemesis::Restore),
     (Topology::PgBouncer, Nemesis::Slow),
+    (Topology::PgBouncer, Nemesis::PoolMode),
     (Topology::Standby, Nemesis::FailoverLagging),
     (Topology::Etcd, Nemesis::RollingRestart),
     (Topology::Kubernetes, Nemesis::Upkeep(Routine::Reapply)),

@@ -44,6 +44,7 @@ pub(crate) enum Nemesis {
     RollingRestart,
     Slow,
     Full,
+    PoolMode,
     Upkeep(Routine),
     Restore,
     Delete,
@@ -78,6 +79,7 @@ const KINDS: &[(Nemesis, &str, &str)] = &[
     (RollingRestart, "rolling-restart", "each node is killed and restarted in turn"),
     (Slow, "slow", "each operation is answered, but later than the clients' op_timeout"),
     (Full, "full", "a node accepts no further connection, and some connections break"),
+    (PoolMode, "pool-mode", "the pooler switches from session mode to transaction mode and back, under its clients"),
     (Upkeep(Routine::Vacuum), "vacuum", "VACUUM FULL, or VACUUM on SQLite"),
     (Upkeep(Routine::Reindex), "reindex", "REINDEX, on Postgres also CONCURRENTLY"),
     (Upkeep(Routine::Migrate), "migrate", "the migration runs again"),
@@ -115,6 +117,7 @@ impl Nemesis {
             StopMinority | PartitionMinority => topology.minority() > 0,
             Members => topology.kind().has_members(),
             Failover | FailoverLagging | MasterReturns => topology.is_group() || topology == Topology::Standby,
+            PoolMode => topology == Topology::PgBouncer,
             SlotMigration => topology == Topology::Cluster,
             Calm | StopNode | StopClientShort | StopClientLong | Slow => true,
             ScriptFlush => topology.is_plain_redis() || topology.is_group(),
@@ -150,7 +153,8 @@ impl Nemesis {
                 _ => Disk::Always,
             },
             fails_over: !self.keeps_holds(),
-            connections: 50,
+            // In session mode, each of the clients' connections takes one.
+            connections: if self == PoolMode { 100 } else { 50 },
             has_pooler: topology == Topology::PgBouncer,
             has_network: self != RestartEmpty && (!topology.is_group() || matches!(self, Slow | Full)),
             longest_ttl: 2 * self.ttl(topology),
@@ -166,6 +170,11 @@ impl Nemesis {
         {
             servers[0].restart_empty(&["--bind", "127.0.0.1", NOT_LOCAL]);
         }
+        if self == PoolMode
+            && let Some(pooler) = &deployment.pooler
+        {
+            pooler.reload("pool_mode = session\ndefault_pool_size = 80");
+        }
         deployment
     }
 
@@ -178,7 +187,7 @@ impl Nemesis {
     pub(crate) fn ttl(self, topology: Topology) -> Duration {
         match self {
             // An operation may take a quarter of the ttl.
-            Slow | Upkeep(_) => 8 * TTL,
+            Slow | PoolMode | Upkeep(_) => 8 * TTL,
             // Regular renewals must often be too late to end a lost hold before the next one begins.
             RestartEmpty => 12 * TTL,
             // The checker has to tell the next renewal from the deadline.
@@ -189,7 +198,7 @@ impl Nemesis {
 
     /// Whether no hold may be lost.
     pub(crate) fn keeps_holds(self) -> bool {
-        matches!(self, Slow | Upkeep(_))
+        matches!(self, Slow | PoolMode | Upkeep(_))
     }
 
     /// Whether a fence may be given out again right after it has struck. The clock of Kubernetes counts whole seconds.

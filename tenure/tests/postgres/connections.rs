@@ -229,29 +229,22 @@ async fn a_pooler_gets_a_listen_only_in_session_mode() {
     }
 }
 
-#[cfg(all(feature = "sqlx", feature = "sqlx-09"))]
+#[cfg(feature = "sqlx")]
 #[tokio::test]
-async fn both_versions_of_sqlx_work_through_a_pooler() {
+async fn sqlx_works_through_a_pooler() {
     const NAME: &str = "it's \\' $2 \"; @ \u{e9}\\";
     let server = server();
     let (pooler, direct) = (testkit::PgBouncer::start(&server), client(&server).await);
-    macro_rules! pay {
-        ($sqlx:ident) => {
-            let pool = $sqlx::PgPool::connect_lazy(&pooler.url()).unwrap();
-            let guard =
-                within(patient_client(Postgres::over(pool.clone()).open().await.unwrap()).read(NAME).purpose(NAME))
-                    .await
-                    .unwrap();
-            let mut transaction = pool.begin().await.unwrap();
-            guard.verify(&mut transaction).await.unwrap();
-            transaction.commit().await.unwrap();
-            assert_eq!(direct.info(NAME).await.unwrap().holders[0].purpose.as_deref(), Some(NAME));
-            guard.release().await.unwrap();
-        };
-    }
     for _ in 0..2 {
-        pay!(sqlx_postgres);
-        pay!(sqlx_postgres_09);
+        let pool = sqlx_postgres::PgPool::connect_lazy(&pooler.url()).unwrap();
+        let guard = within(patient_client(Postgres::over(pool.clone()).open().await.unwrap()).read(NAME).purpose(NAME))
+            .await
+            .unwrap();
+        let mut transaction = pool.begin().await.unwrap();
+        guard.verify(&mut transaction).await.unwrap();
+        transaction.commit().await.unwrap();
+        assert_eq!(direct.info(NAME).await.unwrap().holders[0].purpose.as_deref(), Some(NAME));
+        guard.release().await.unwrap();
     }
 }
 
@@ -341,6 +334,47 @@ async fn a_new_connection_that_leads_to_another_table_is_refused() {
     .await;
     reconnect_with("public");
     until("it is back", async || store.apply(&key("a"), &renew(1)).await.is_ok_and(|it| is_held(it.outcome))).await;
+}
+
+#[tokio::test]
+async fn a_new_table_earlier_in_the_search_path_of_the_url_is_noticed() {
+    let server = server();
+    server.psql("CREATE SCHEMA first");
+    let store = store(&format!("{}?search_path=first,public", server.url())).await;
+    hold(&store, "a", 1).await;
+
+    Postgres::migrate(&format!("{}?schema=first", server.url())).await.unwrap();
+    until("it is refused", async || {
+        store.apply(&key("a"), &try_acquire(2)).await.is_err_and(|error| error.kind() == ErrorKind::Mismatch)
+    })
+    .await;
+}
+
+#[cfg(feature = "tls")]
+#[tokio::test]
+async fn prefer_does_not_downgrade_a_remote_server_whose_key_we_do_not_support() {
+    // tenure treats this address as remote, but the system connects it to the loopback interface.
+    const REMOTE: &str = "0.0.0.0";
+    let start = |certificates, hba| {
+        let server = testkit::TlsPostgres::start_with(certificates, hba, &["fsync=off"]);
+        server.postgres().psql(Postgres::MIGRATION);
+        let url = server.postgres().url();
+        (server, url)
+    };
+
+    for key in ["-newkey ec -pkeyopt ec_paramgen_curve:P-521", "-newkey rsa-pss -pkeyopt rsa_keygen_bits:2048"] {
+        let (_server, url) =
+            start(testkit::Certificates::with_server_key(key), "host all all 127.0.0.1/32 scram-sha-256\n");
+        for remedy in ["P-256", "sslmode=disable"] {
+            assert_refused(&format!("{url}?hostaddr={REMOTE}"), ErrorKind::Unsupported, remedy).await;
+        }
+        store(&format!("{url}?hostaddr={REMOTE}&sslmode=disable")).await;
+        store(&format!("{url}?hostaddr=127.0.0.1")).await;
+    }
+
+    // psql doesn't encrypt here either.
+    let (_server, url) = start(testkit::Certificates::new(), "hostnossl all all 127.0.0.1/32 scram-sha-256\n");
+    store(&format!("{url}?hostaddr={REMOTE}")).await;
 }
 
 #[tokio::test]

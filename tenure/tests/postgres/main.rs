@@ -17,6 +17,7 @@ mod joined;
 mod migration;
 mod notes;
 mod outcomes;
+mod poolers;
 mod repair;
 mod row_security;
 mod slow;

@@ -4,6 +4,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command};
 
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use super::program::{account, give};
@@ -51,6 +52,22 @@ impl PgBouncer {
         let watchman = watch(pooler.id(), dir.path());
         eventually("pgbouncer listens", || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
         Self { dir, port, pooler, watchman }
+    }
+
+    /// Adds lines of settings, which override earlier ones, and applies them without closing any connection.
+    pub fn reload(&self, more: &str) {
+        let reloads = || {
+            let log = std::fs::read_to_string(self.dir().join("log")).expect("the log can be read");
+            log.matches("got SIGHUP").count()
+        };
+        let reloads_before = reloads();
+
+        let path = self.dir().join("pgbouncer.ini");
+        let settings = std::fs::read_to_string(&path).expect("the settings can be read");
+        std::fs::write(path, format!("{settings}{more}\n")).expect("a file can be written");
+        kill_process(Pid::from_child(&self.pooler), Signal::HUP).expect("pgbouncer is running");
+        // It has one thread, so it serves nobody between that line and the end of the reload.
+        eventually("pgbouncer reloads", || reloads() > reloads_before);
     }
 
     /// The port on 127.0.0.1.

@@ -8,11 +8,11 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll};
 
 use futures_util::TryStreamExt;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::SetOnce;
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use tokio_postgres::{CancelToken, Client};
 
@@ -22,33 +22,63 @@ use crate::base::env::Executor;
 /// Linux has no higher process IDs, and other systems rarely do. PgBouncer's are random, and nearly always higher.
 const PLAUSIBLE_PIDS: RangeInclusive<u32> = 1..=1 << 22;
 
-/// The result of the check for one connection.
-#[derive(Clone, Default)]
-pub(crate) struct PoolerCheck {
-    has_own_backend: Arc<AtomicBool>,
+/// Supavisor takes its IDs from a counter, so they can be plausible. But it reports this `application_name` at login,
+/// where Postgres echoes the client's.
+const SUPAVISOR: &str = "Supavisor";
+
+/// The check of one connection.
+#[derive(Clone)]
+pub(crate) enum PoolerCheck {
+    ObviousPooler,
+    Asked { announced_pid: u32, has_own_backend: Arc<SetOnce<bool>> },
 }
 
 impl PoolerCheck {
     /// Asks the server for its process ID, without waiting for the reply. The question is pipelined with the
     /// connection's first statement, so it costs no round trip and is answered before that statement can block.
-    pub(super) async fn start(client: &Client) -> Self {
-        let check = Self::default();
+    ///
+    /// `reported_name` is the `application_name` that the server reported at login.
+    pub(super) async fn start(client: &Client, reported_name: Option<&str>) -> Self {
         // Not every pooler can handle pipelined transactions, so an obvious pooler isn't asked.
+        if reported_name == Some(SUPAVISOR) {
+            return Self::ObviousPooler;
+        }
         let announced = announced_pid(&client.cancel_token()).await.filter(|pid| PLAUSIBLE_PIDS.contains(pid));
-        let Some(announced) = announced else { return check };
-        let Ok(reply) = client.simple_query_raw("SELECT pg_catalog.pg_backend_pid()").await else { return check };
+        let Some(announced_pid) = announced else { return Self::ObviousPooler };
+        let Ok(reply) = client.simple_query_raw("SELECT pg_catalog.pg_backend_pid()").await else {
+            return Self::ObviousPooler;
+        };
 
-        let has_own_backend = check.has_own_backend.clone();
+        let has_own_backend = Arc::new(SetOnce::new());
+        let verdict = has_own_backend.clone();
         Executor::OwnThread.spawn(async move {
             let rows = first_column_of_batch(reply.try_collect().await);
-            has_own_backend.store(rows.is_ok_and(|rows| rows == [announced.to_string()]), Relaxed);
+            let _ = verdict.set(rows.is_ok_and(|rows| rows == [announced_pid.to_string()]));
         });
-        check
+        Self::Asked { announced_pid, has_own_backend }
     }
 
     /// This is also true until the server has replied.
     pub(crate) fn may_be_pooler(&self) -> bool {
-        !self.has_own_backend.load(Relaxed)
+        match self {
+            Self::ObviousPooler => true,
+            Self::Asked { has_own_backend, .. } => has_own_backend.get() != Some(&true),
+        }
+    }
+
+    /// Waits for the server's reply.
+    pub(crate) async fn has_own_backend(&self) -> bool {
+        match self {
+            Self::ObviousPooler => false,
+            Self::Asked { has_own_backend, .. } => *has_own_backend.wait().await,
+        }
+    }
+
+    /// Restricts a `SELECT` without a `WHERE` to the connection's own backend, so that it can change the session before
+    /// the check has finished. Returns `None` if there's no such backend.
+    pub(super) fn only_on_own_backend(&self, select: &str) -> Option<String> {
+        let Self::Asked { announced_pid, .. } = self else { return None };
+        Some(format!("{select} WHERE pg_catalog.pg_backend_pid() = {announced_pid}"))
     }
 }
 

@@ -38,6 +38,10 @@ pub(crate) fn server_certificate<S>(_stream: &Encrypted<S>) -> Option<ServerCert
     None
 }
 
+pub(crate) fn lacks_algorithm(_error: &(dyn std::error::Error + 'static)) -> bool {
+    false
+}
+
 pub(crate) fn copy_failure(_error: &io::Error) -> Option<io::Error> {
     None
 }

@@ -3,10 +3,12 @@
 //! `state.rs` makes all the decisions; this file feeds it events and executes its actions. There is one task per
 //! connection, one per statement, and one for the timer.
 //!
-//! The pool is *direct* if each connection keeps its server session, so no pooler in transaction mode is in between.
+//! Only a *direct* connection, which has a backend of its own, gets named statements, session settings or pipelined
+//! statements. Behind a pooler, another process could run a statement that we prepared, in place of its own.
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
+use std::future::pending;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -50,8 +52,8 @@ pub(crate) type Rows = Result<Vec<String>, PostgresError>;
 pub(crate) struct Pool {
     pub(crate) connector: Arc<Connector>,
     process: Process,
-    /// SQL that configures a new session. Empty if there may be a pooler, which would leak the settings to other
-    /// clients.
+    /// A `SELECT` that configures a new session, or empty. It never runs behind a pooler, which would leak the
+    /// settings to other clients.
     settings: String,
     /// Tracks the server's response times.
     health: Health,
@@ -145,8 +147,9 @@ impl Pool {
         !self.settings.is_empty()
     }
 
-    pub(crate) fn set_direct(&self) {
-        self.shared.lock().state.set_direct();
+    /// From now on, a connection counts as direct if it passes its [check](super::pooler).
+    pub(crate) fn allow_direct(&self) {
+        self.shared.lock().state.allow_direct();
     }
 
     /// Sets whether idle connections stay open. If not, a connection only stays open while a caller needs it.
@@ -171,7 +174,8 @@ impl Pool {
         Ok(Reserved(Arc::new(self.wait_for_connection(class).await?)))
     }
 
-    /// Waits for a connection for the caller's exclusive use. The pool must not be [direct](Self::set_direct).
+    /// Waits for a connection for the caller's exclusive use. The pool must not [allow](Self::allow_direct) direct
+    /// connections.
     pub(crate) async fn lend(self: &Arc<Self>) -> Result<Lent> {
         // A pool that lends connections renews no locks, so the caller may use the one reserved for renewals.
         let class = StatementClass { is_renewal: true, ..StatementClass::SLOW };
@@ -182,7 +186,7 @@ impl Pool {
             // The grant must have the only reference to the session.
             shared.set_session(grant.id, None);
         });
-        let session = Arc::into_inner(grant.session).expect("only a direct pool shares its connections");
+        let session = Arc::into_inner(grant.session).expect("only direct connections are shared");
         Ok(Lent { session, id: grant.id, guard })
     }
 
@@ -258,7 +262,7 @@ impl Pool {
                 if let Some(waiter) = waiter
                     && let Some(session) = session
                 {
-                    let _ = waiter.send(Ok(Grant { id, session, is_direct: shared.state.is_direct() }));
+                    let _ = waiter.send(Ok(Grant { id, session, is_direct: shared.state.is_direct(id) }));
                 }
             }
             Action::Fail { ticket, error } => shared.fail(ticket, error),
@@ -410,7 +414,7 @@ impl InUse {
     async fn recover_from_refusal(&self, code: &str) -> Condition {
         match code {
             // Another transaction changed the row. That's only an error at isolation levels stricter than READ
-            // COMMITTED, so lower the level. Only a direct pool may do that, because a pooler would leak the setting to
+            // COMMITTED, so lower the level. Only a direct connection may do that, because a pooler would leak the setting to
             // other clients.
             sqlstate::SERIALIZATION_FAILURE if self.grant.is_direct => {
                 let client = &self.grant.session.client;
@@ -445,7 +449,7 @@ struct Opened {
     socket: SocketTask,
 }
 
-/// Runs one connection from open to close, and reports both events to the pool.
+/// Runs one connection from open to close, and reports both events and its check for a pooler to the pool.
 ///
 /// The pool closes it through `order_to_end`: by sending a value if the statement must be cancelled first, and
 /// otherwise by dropping the sender.
@@ -489,7 +493,14 @@ async fn run_connection(
         });
     };
 
+    let report_check = async {
+        let has_own_backend = pooler_check.has_own_backend().await;
+        report_if_alive(&pool, |shared, _| shared.state.checked(id, has_own_backend));
+        pending::<!>().await
+    };
+
     tokio::select! {
+        _ = report_check => {}
         _ = &mut socket.task => {}
         order = order_to_end => match order {
             // A cancel request that a stalled server leaves unanswered can crash PgBouncer 1.18. So we only close the
@@ -534,7 +545,8 @@ async fn open(connector: Arc<Connector>, settings: String, may_have_left_backend
     let task = session.task.take().expect("this runs on tenure's thread, so the task has started");
     let opened = Opened { session, socket: SocketTask { task } };
     let needs_check = may_have_left_backend.load(Relaxed);
-    if settings.is_empty() && !needs_check {
+    let settings = if settings.is_empty() { None } else { opened.session.pooler_check.only_on_own_backend(&settings) };
+    if settings.is_none() && !needs_check {
         return Ok(opened);
     }
 
@@ -545,7 +557,7 @@ async fn open(connector: Arc<Connector>, settings: String, may_have_left_backend
         if needs_check && check_stuck_commits(client, pool_size, &location).await? == 0 {
             may_have_left_backend.store(false, Relaxed);
         }
-        if !settings.is_empty() {
+        if let Some(settings) = settings {
             client.batch_execute(&settings).await.map_err(|error| explain(&location, error))?;
         }
         Ok(opened)

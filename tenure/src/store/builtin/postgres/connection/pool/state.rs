@@ -14,7 +14,8 @@
 //! first, and one place is kept free for them.
 //!
 //! Quick statements may *share* a connection: each is sent without waiting for the replies to the earlier ones. Any
-//! other statement is *alone*: no further statement is sent behind it.
+//! other statement is *alone*: no further statement is sent behind it. Only a *direct* connection is shared, which is
+//! one that is known to have a backend of its own. A pooler can appear or change its mode at any time.
 //!
 //! A connection is *silent* if it has owed a reply for [`SUSPECT_AFTER`], and *written off* once it has also lost its
 //! place. A NAT that has forgotten one connection has probably forgotten the idle ones too. So an idle connection is
@@ -120,8 +121,10 @@ pub(super) struct Refusal {
 
 pub(super) struct State {
     limits: Limits,
-    /// There's no pooler, so statements may share a connection.
-    is_direct: bool,
+    /// No connection counts as direct without this.
+    allows_direct: bool,
+    /// The latest check found a pooler, so new statements can't expect to share a connection.
+    has_found_pooler: bool,
     /// A client is using the store. Otherwise, connections only stay open while a caller needs them.
     keeps_idle: bool,
     slowest_answer: Duration,
@@ -166,12 +169,14 @@ struct PendingConnection {
 
 struct Idle {
     id: ConnectionId,
+    has_own_backend: bool,
     replied_at: Moment,
 }
 
 /// A connection with statements.
 struct Busy {
     id: ConnectionId,
+    has_own_backend: bool,
     phase: Phase,
     statements: Vec<Statement>,
     replied_at: Moment,
@@ -230,7 +235,8 @@ impl State {
     pub(super) fn new(limits: Limits) -> Self {
         Self {
             limits,
-            is_direct: false,
+            allows_direct: false,
+            has_found_pooler: false,
             keeps_idle: true,
             slowest_answer: Duration::ZERO,
             queue: Queue::default(),
@@ -248,12 +254,24 @@ impl State {
         }
     }
 
-    pub(super) fn is_direct(&self) -> bool {
-        self.is_direct
+    /// Whether this connection, which is in use, is direct.
+    pub(super) fn is_direct(&self, id: ConnectionId) -> bool {
+        self.allows_direct && self.busy.iter().any(|busy| busy.id == id && busy.has_own_backend)
     }
 
-    pub(super) fn set_direct(&mut self) {
-        self.is_direct = true;
+    pub(super) fn allow_direct(&mut self) {
+        self.allows_direct = true;
+    }
+
+    /// An open connection's check for a pooler has finished.
+    pub(super) fn checked(&mut self, id: ConnectionId, has_own_backend: bool) {
+        self.has_found_pooler = !has_own_backend;
+        if let Some(idle) = self.idle.iter_mut().find(|idle| idle.id == id) {
+            idle.has_own_backend = has_own_backend;
+        }
+        if let Some(busy) = self.busy.iter_mut().find(|busy| busy.id == id) {
+            busy.has_own_backend = has_own_backend;
+        }
     }
 
     pub(super) fn keep_idle(&mut self, keeps_idle: bool, now: Moment) {
@@ -270,7 +288,8 @@ impl State {
 
         // A statement that may wait for a row would block those behind it. On a slow server any statement would,
         // because commit latencies add up.
-        let may_share = self.is_direct && !class.may_wait && !self.is_slow();
+        let expects_direct = self.allows_direct && !self.has_found_pooler;
+        let may_share = expects_direct && !class.may_wait && !self.is_slow();
         let ticket = Ticket {
             rank: if class.is_renewal { Rank::Renewal } else { Rank::Other },
             number: self.next_number(),
@@ -346,11 +365,11 @@ impl State {
             }
 
             if busy.statements.is_empty() && busy.phase != Phase::Cancelled {
-                let Busy { id, replied_at, is_broken, .. } = self.busy.remove(index);
+                let Busy { id, has_own_backend, replied_at, is_broken, .. } = self.busy.remove(index);
                 if is_broken {
                     self.actions.push_back(Action::Close(id));
                 } else {
-                    self.idle.push(Idle { id, replied_at });
+                    self.idle.push(Idle { id, has_own_backend, replied_at });
                 }
             }
         }
@@ -368,7 +387,7 @@ impl State {
         if let Some(doubt_since) = self.doubt_since.take() {
             self.close_idle(|idle| idle.replied_at <= doubt_since);
         }
-        self.idle.push(Idle { id, replied_at: now });
+        self.idle.push(Idle { id, has_own_backend: false, replied_at: now });
         self.advance(now);
     }
 
@@ -565,7 +584,7 @@ impl State {
             let Some(index) = self.take_connection(ticket, accept, now) else { continue };
             let busy = &mut self.busy[index];
             busy.statements.push(Statement { ticket, abandoned_at: None });
-            if ticket.is_alone {
+            if ticket.is_alone || !busy.has_own_backend {
                 busy.phase = Phase::Exclusive;
             }
 
@@ -745,9 +764,16 @@ impl State {
 
     /// Moves a connection from `idle` to `busy`, and returns its index in `busy`.
     fn begin_use(&mut self, index: usize, now: Moment) -> usize {
-        let Idle { id, replied_at } = self.idle.remove(index);
-        let statements = Vec::new();
-        self.busy.push(Busy { id, phase: Phase::Shared, statements, replied_at, quiet_since: now, is_broken: false });
+        let Idle { id, has_own_backend, replied_at } = self.idle.remove(index);
+        self.busy.push(Busy {
+            id,
+            has_own_backend,
+            phase: Phase::Shared,
+            statements: Vec::new(),
+            replied_at,
+            quiet_since: now,
+            is_broken: false,
+        });
         self.busy.len() - 1
     }
 

@@ -68,7 +68,7 @@ impl Tls {
                 let which = if self.cert.is_none() { "a" } else { "another" };
                 Some(format!(
                     "refused TLS: it requires {which} client certificate ({options}), supports only old ciphers, or \
-                     has a P-521 key. Its key must be RSA, P-256 or P-384"
+                     has a P-521 or RSA-PSS key. Its key must be RSA, P-256 or P-384"
                 ))
             }
             Alert::CertificateRequired
@@ -84,6 +84,25 @@ impl Tls {
             _ => None,
         }
     }
+}
+
+/// Whether a handshake failed because rustls lacks an algorithm that the server needs.
+pub(crate) fn lacks_algorithm(error: &(dyn std::error::Error + 'static)) -> bool {
+    use CertificateError as Why;
+    matches!(
+        find::<rustls::Error>(error),
+        Some(
+            rustls::Error::AlertReceived(AlertDescription::HandshakeFailure | AlertDescription::InsufficientSecurity)
+                | rustls::Error::PeerIncompatible(_)
+                | rustls::Error::PeerMisbehaved(_)
+                | rustls::Error::InvalidCertificate(
+                    // rustls reports an RSA key of an unsupported size as a bad signature.
+                    Why::BadSignature
+                        | Why::UnsupportedSignatureAlgorithmContext { .. }
+                        | Why::UnsupportedSignatureAlgorithmForPublicKeyContext { .. }
+                )
+        )
+    )
 }
 
 /// Copies the TLS failure in `error`, if it has one, for a later [`Tls::explain`].

@@ -19,7 +19,7 @@ mod config;
 mod errors;
 mod verifier;
 
-pub(crate) use errors::copy_failure;
+pub(crate) use errors::{copy_failure, lacks_algorithm};
 
 pub(super) const WHY_UNAVAILABLE: &str = "rustls has no crypto provider. Enable the `tls-ring` or `tls-aws-lc-rs` \
     feature of the `tenure` crate, or call `CryptoProvider::install_default` before you open the store";

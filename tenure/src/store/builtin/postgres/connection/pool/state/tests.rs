@@ -27,12 +27,12 @@ struct Pool {
 }
 
 impl Pool {
-    /// A pool behind a pooler, with `idle` idle connections.
+    /// A pool that shares no connection, with `idle` idle connections.
     fn new(size: usize, idle: usize) -> Self {
         let mut state = State::new(Limits { size, idle_timeout: IDLE_TIMEOUT, stuck_timeout: STUCK_TIMEOUT });
         for _ in 0..idle {
             let id = ConnectionId(state.next_number());
-            state.idle.push(Idle { id, replied_at: Moment(0) });
+            state.idle.push(Idle { id, has_own_backend: true, replied_at: Moment(0) });
         }
         Self {
             state,
@@ -256,10 +256,39 @@ fn rare_collisions_open_no_second_connection() {
 #[test]
 fn a_direct_connection_is_shared_until_a_statement_may_wait() {
     let mut pool = Pool::new(1, 1);
-    pool.state.set_direct();
+    pool.state.allow_direct();
     let tickets =
         [StatementClass::QUICK, RENEWAL, StatementClass::SLOW, StatementClass::QUICK].map(|class| pool.reserve(class));
     assert_eq!(tickets.map(|ticket| pool.has(ticket)), [true, true, true, false]);
+}
+
+#[test]
+fn a_connection_is_only_direct_and_shared_once_it_has_passed_its_own_check() {
+    for (has_own_backend, is_direct) in [(None, false), (Some(false), false), (Some(true), true)] {
+        let mut pool = Pool::new(1, 0);
+        pool.state.allow_direct();
+        let [first, second, third] = [(); 3].map(|()| pool.reserve(StatementClass::QUICK));
+        let id = pool.open();
+        assert_eq!([first, second].map(|ticket| pool.has(ticket)), [true, false]);
+
+        if let Some(has_own_backend) = has_own_backend {
+            pool.state.checked(id, has_own_backend);
+        }
+        pool.finish(first, Condition::Usable);
+        assert!(pool.has(second));
+        assert_eq!((pool.has(third), pool.state.is_direct(id)), (is_direct, is_direct), "{has_own_backend:?}");
+    }
+}
+
+#[test]
+fn quick_statements_leave_a_place_for_renewals_once_a_pooler_has_appeared() {
+    let mut pool = Pool::new(2, 2);
+    pool.state.allow_direct();
+    for id in [ConnectionId(1), ConnectionId(2)] {
+        pool.state.checked(id, false);
+    }
+    let tickets = [StatementClass::QUICK, StatementClass::QUICK, RENEWAL].map(|class| pool.reserve(class));
+    assert_eq!(tickets.map(|ticket| pool.has(ticket)), [true, false, true]);
 }
 
 #[test]
@@ -271,7 +300,7 @@ fn a_renewal_passes_the_statements_that_wait_for_rows_and_a_quick_one_does_unles
         (StatementClass::QUICK, SLOW, false),
     ] {
         let mut pool = Pool::new(2, 2);
-        pool.state.set_direct();
+        pool.state.allow_direct();
         let backlog = [(); 2].map(|()| pool.reserve(StatementClass::SLOW));
         assert_eq!(backlog.map(|ticket| pool.has(ticket)), [true, false]);
 

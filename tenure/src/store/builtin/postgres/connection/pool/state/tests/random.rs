@@ -56,6 +56,8 @@ enum Server {
 #[derive(Clone, Copy)]
 enum Event {
     AttemptEnds(ConnectionId, Server),
+    /// Says whether the connection has its own backend.
+    CheckEnds(ConnectionId, bool),
     Answer(Ticket, Condition),
     GiveUp(Ticket),
     End(ConnectionId),
@@ -64,6 +66,7 @@ enum Event {
 #[derive(Default)]
 struct Socket {
     is_open: bool,
+    has_passed_check: bool,
     /// Drops all traffic.
     is_dead: bool,
     /// Must not be given another statement.
@@ -91,6 +94,8 @@ struct World {
     events: BTreeMap<(Moment, u64), Event>,
     planned: u64,
     server: Server,
+    /// New connections lead to a pooler.
+    has_pooler: bool,
     round_trip: Duration,
     sockets: BTreeMap<ConnectionId, Socket>,
     calls: BTreeMap<Ticket, Call>,
@@ -105,7 +110,7 @@ impl World {
         let idle_timeout = Duration::from_secs(*[1, 60].choose(&mut random).unwrap());
         let mut state = State::new(Limits { size, idle_timeout, stuck_timeout: STUCK_TIMEOUT });
         if random.random() {
-            state.set_direct();
+            state.allow_direct();
         }
         Self {
             state,
@@ -114,6 +119,7 @@ impl World {
             events: BTreeMap::new(),
             planned: 0,
             server: Server::Accepts,
+            has_pooler: false,
             round_trip: Duration::from_millis(20),
             sockets: BTreeMap::new(),
             calls: BTreeMap::new(),
@@ -144,6 +150,7 @@ impl World {
                 self.state.keep_idle(keeps_idle, self.now);
                 self.settle();
             }
+            17..19 => self.has_pooler = self.random.random_bool(0.3),
             _ => {
                 let room = MAX_CALLERS - self.calls.len();
                 let new_callers = self.pick(&[1, 1, 1, 8]).min(room);
@@ -175,8 +182,8 @@ impl World {
         let ticket = self.state.reserve(class, self.round_trip, self.now);
         let call = Call {
             is_renewal: class.is_renewal,
-            is_alone: class.may_wait || is_slow || !self.state.is_direct,
-            borrows: class.is_renewal && class.may_wait && !self.state.is_direct,
+            is_alone: class.may_wait || is_slow || !self.state.allows_direct || self.state.has_found_pooler,
+            borrows: class.is_renewal && class.may_wait && !self.state.allows_direct,
             since: self.now,
             connection: None,
             is_abandoned: false,
@@ -215,11 +222,17 @@ impl World {
     fn happen(&mut self, event: Event) {
         let now = self.now;
         match event {
-            Event::AttemptEnds(id, _) | Event::End(id) if !self.sockets.contains_key(&id) => {}
+            Event::AttemptEnds(id, _) | Event::CheckEnds(id, _) | Event::End(id) if !self.sockets.contains_key(&id) => {
+            }
             Event::Answer(ticket, _) | Event::GiveUp(ticket) if !self.calls.contains_key(&ticket) => {}
             Event::AttemptEnds(id, Server::Accepts) => {
                 self.sockets.insert(id, Socket { is_open: true, active_at: now, ..Socket::default() });
                 self.state.opened(id, now);
+                self.plan(self.round_trip, Event::CheckEnds(id, !self.has_pooler));
+            }
+            Event::CheckEnds(id, has_own_backend) => {
+                self.sockets.get_mut(&id).unwrap().has_passed_check = has_own_backend;
+                self.state.checked(id, has_own_backend);
             }
             Event::AttemptEnds(id, server) => {
                 self.sockets.remove(&id);
@@ -323,6 +336,7 @@ impl World {
             let renewal_waits = self.waiters().any(|call| call.is_renewal);
             assert!(self.calls[&ticket].is_renewal || !renewal_waits, "it takes an idle connection from a renewal");
         } else {
+            assert!(socket.has_passed_check, "it shares a connection that may be a pooler's");
             assert!(self.now - socket.active_at < SUSPECT_AFTER, "it gets a silent connection");
         }
         let call = self.calls.get_mut(&ticket).unwrap();
