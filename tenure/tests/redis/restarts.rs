@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tenure::store::{Redis, Store};
-use tenure::{Client, Guard};
+use tenure::{Client, ErrorKind, Fallback, Guard};
 
 use crate::wrapper::Naive;
 use crate::*;
@@ -102,6 +102,74 @@ async fn behind_a_naive_wrapper_a_holder_learns_of_its_loss_and_the_next_grant_w
     let mut server = testkit::Redis::start();
     let client = patient_client(Naive(connect(&server.url()).await));
     check_restart(&client, &mut server).await;
+}
+
+#[tokio::test]
+async fn the_next_grant_also_waits_for_a_durable_server_that_has_lost_its_files() {
+    let mut server = testkit::Redis::start_durable();
+    let client = open(&server.url()).await;
+    let guard = take(&client, "a").await;
+    server.kill();
+    let killed_at = Instant::now();
+    std::fs::remove_dir_all(server.dir().join("appendonlydir")).unwrap();
+    server.restart();
+
+    within(guard.lost()).await;
+    drop(take(&client, "a").await);
+    assert!(killed_at.elapsed() >= HOLD_BACK);
+}
+
+#[tokio::test]
+async fn the_next_grant_waits_from_the_moment_at_which_a_late_route_returns() {
+    let mut server = testkit::Redis::start();
+    let link = testkit::Link::to(server.port());
+    let (holder, waiter) = (open(&link.redis_url()).await, open(&link.redis_url()).await);
+    let guard = within(holder.lock("a").ttl(secs(3_600))).await.unwrap();
+    let next = tokio::spawn(async move { waiter.lock("a").await.map(|_| Instant::now()) });
+    until("it waits", async || holder.info("a").await.unwrap().waiters.len() == 1).await;
+
+    link.refuse_new();
+    server.kill();
+    server.restart();
+    // By then, the server is too old for its age alone to hold a grant back.
+    tokio::time::sleep(secs(32)).await;
+    let returned_at = Instant::now();
+    link.accept_new();
+
+    within(guard.lost()).await;
+    let granted_at = within(next).await.unwrap().unwrap();
+    assert!(granted_at - returned_at >= HOLD_BACK);
+}
+
+#[tokio::test]
+async fn a_wait_that_is_too_short_for_a_restarted_server_reaches_the_fallback_handler_as_an_outage() {
+    let mut server = testkit::Redis::start();
+    let client = open(&server.url()).await;
+    let short_wait = |name: &str| client.lock(name).timeout(ms(500));
+    let with_handler = |name| {
+        short_wait(name).fallback(async |_, error: tenure::Error| {
+            assert_eq!(error.kind(), ErrorKind::Unavailable);
+            // Any other outage doesn't count for this test.
+            if error.to_string().contains("just started") { Ok(Fallback::Unlocked) } else { Err(error.into()) }
+        })
+    };
+
+    // A stall of this machine can outlast the hold-back, in which case the server restarts again.
+    until("the waits have met the hold-back", async || {
+        let guard = take(&client, "held").await;
+        server.kill();
+        server.restart();
+        within(guard.lost()).await;
+
+        let (one, all, plain) = tokio::join!(with_handler("a"), client.lock_all([with_handler("b")]), short_wait("c"));
+        let is_held_back = |error: &tenure::Error| error.to_string().contains("just started");
+        for error in [one.as_ref().err(), all.as_ref().err()].into_iter().flatten() {
+            assert!(!is_held_back(error), "the handler was skipped: {error}");
+        }
+        let has_timed_out = plain.is_err_and(|error| is_held_back(&error) && error.is_timeout());
+        has_timed_out && one.is_ok_and(|guard| guard.is_degraded()) && all.is_ok()
+    })
+    .await;
 }
 
 /// Returns the time from the crash to the next grant.

@@ -1,4 +1,4 @@
-//! Servers that are unsafe for locks: those that evict keys, 32-bit builds and Dragonfly.
+//! Servers that are unsafe for locks: those that evict keys or are one of several masters, 32-bit builds and Dragonfly.
 
 use std::sync::Arc;
 
@@ -244,4 +244,71 @@ async fn a_32_bit_server_and_dragonfly_are_refused_even_if_eviction_is_allowed()
         let client = with_fallback(connect(&format!("{}?eviction=allow", proxy.url())).await);
         assert_refuses(&client, "a", words).await;
     }
+}
+
+/// The proxy says what KeyDB and Redis Enterprise document.
+#[tokio::test]
+async fn an_active_active_server_is_refused_unless_that_is_allowed() {
+    let server = testkit::Redis::start();
+    for (section, fields) in [(None, "role:active-replica"), (Some("crdt"), "crdt_config_version:1")] {
+        let proxy = RedisProxy::to(server.port());
+        proxy.handle(move |words| {
+            let is_asked = words[0] == "INFO" && words.get(1).map(String::as_str) == section;
+            if is_asked { Handling::Answer(fields) } else { Handling::Forward }
+        });
+        let over = async || Redis::over(own_connection(&proxy.url()).await);
+
+        for store in [connect(&format!("{}?eviction=allow", proxy.url())).await, over().await.open().await.unwrap()] {
+            let client = with_fallback(store);
+            for words in ["several masters", "active_active=allow", "TENURE_ACTIVE_ACTIVE=allow"] {
+                assert_refuses(&client, "a", words).await;
+            }
+        }
+
+        let by_url = connect(&format!("{}?active_active=allow", proxy.url())).await;
+        for store in [by_url, over().await.allow_active_active().open().await.unwrap()] {
+            let guard = within(with_fallback(store).lock("a")).await.unwrap();
+            assert!(!guard.is_degraded());
+            guard.release().await.unwrap();
+        }
+    }
+}
+
+/// The cases run side by side, because each waits for the interval between two checks.
+#[tokio::test]
+async fn eviction_that_is_turned_on_later_is_noticed_by_active_clients_and_costs_the_others_nothing() {
+    const BLIND_USER: [&str; 8] = ["--user", "blind", "on", ">pw", "~*", "&*", "+@all", "-info"];
+    let [active, idle, hidden] = [(); 3].map(|()| testkit::Redis::start_with(&BLIND_USER));
+    let cluster = testkit::Cluster::start();
+    let idle_client = open(&idle.url()).await;
+    idle_client.lock("a").await.unwrap().release().await.unwrap();
+    let clients = [
+        open(&active.url()).await,
+        patient_client(Redis::over(own_connection(&active.url()).await).open().await.unwrap()),
+        open(&cluster.url()).await,
+    ];
+    let blind_client = open(&hidden.url().replace("//", "//blind:pw@")).await;
+
+    // These clients only renew.
+    let mut guards = Vec::new();
+    for (number, client) in clients.iter().chain([&blind_client]).enumerate() {
+        guards.push(within(client.lock(number.to_string()).ttl(secs(60)).watchdog_interval(secs(1))).await.unwrap());
+    }
+    for server in cluster.nodes.iter().chain([&active]) {
+        set_eviction(server, "volatile-lru");
+    }
+    let checks_before = [&active, &idle].map(|server| calls(server, "info"));
+    let denials_before = info(&hidden, "total_error_replies");
+    tokio::time::sleep(secs(63)).await;
+
+    for (number, client) in clients.iter().enumerate() {
+        let is_refused = async || client.lock(number.to_string()).try_lock().await.is_err();
+        until("eviction is noticed", is_refused).await;
+    }
+    assert!(guards.iter().all(tenure::Guard::is_held));
+    // Reading the count is a call too.
+    assert_eq!(calls(&idle, "info"), checks_before[1] + 1);
+    assert!(calls(&active, "info") < checks_before[0] + 10);
+    assert_eq!(info(&hidden, "total_error_replies"), denials_before);
+    assert_refuses(&clients[0], "b", "volatile-lru").await;
 }

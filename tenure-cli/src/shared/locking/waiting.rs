@@ -98,8 +98,7 @@ async fn report_queue(client: &Client, request: &Request, reporter: Reporter<'_>
         clock::sleep(INTERVAL).await;
         // `report_outages` reports store failures.
         let Ok(info) = client.info(name).await else { continue };
-        // A Redis server that has just started makes us wait for a lock it has already granted to us.
-        if info.holders.iter().any(is_ours) && !info.waiters.iter().any(is_ours) {
+        if is_own_grant_held_back(&info) {
             continue;
         }
         if !has_looked_for_deadlock {
@@ -138,6 +137,11 @@ fn warning_of_deadlock(info: &LockInfo) -> Option<Event> {
         }
     }
     None
+}
+
+/// A Redis server that has just started makes us wait for a lock it has already granted to us.
+pub(crate) fn is_own_grant_held_back(info: &LockInfo) -> bool {
+    info.holders.iter().any(is_ours) && !info.waiters.iter().any(is_ours)
 }
 
 fn is_ours(request: &Holder) -> bool {

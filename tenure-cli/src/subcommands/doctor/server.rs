@@ -179,7 +179,7 @@ pub(super) fn check(server: &Server, facts: &Facts, role: Role, findings: &mut F
         check_version(product, version, findings);
     }
 
-    check_is_only_master(facts, findings);
+    check_is_only_master(server, facts, findings);
     report_refused_commands(server, facts, role, findings);
 }
 
@@ -306,17 +306,12 @@ fn check_version(product: &Product, text: &str, findings: &mut Findings) {
 }
 
 /// Checks that the server is a master, and the only one accepting writes for its data.
-fn check_is_only_master(facts: &Facts, findings: &mut Findings) {
+fn check_is_only_master(server: &Server, facts: &Facts, findings: &mut Findings) {
     // Redis Enterprise and KeyDB support active-active setups, in which several masters replicate to each other.
     let is_active_redis_enterprise = facts.info("crdt_config_version").is_some();
-    let is_active_keydb = facts.info("role") == Some("active-replica");
+    let is_active_keydb = facts.info("role").or(facts.hello("role")) == Some("active-replica");
     if is_active_redis_enterprise || is_active_keydb {
-        let why = "Each master grants locks without asking the others. Clients in two regions can therefore hold the \
-                   same lock, and their fencing tokens are not ordered.";
-        let fix = [
-            "stop all clients, and use a database with one master for locks, or redlock:// with an independent server in each of three regions",
-        ];
-        findings.warning("active-active", "it is one of several masters that replicate to each other", why, &fix);
+        report_active_active(server, findings);
         return;
     }
 
@@ -333,6 +328,28 @@ fn check_is_only_master(facts: &Facts, findings: &mut Findings) {
     };
     let fix = format!("connect to its master: redis://{master}; or use redis-sentinel://, which finds the master");
     findings.error("role", format!("it is a {role}"), "A replica cannot grant locks.", &[&fix]);
+}
+
+fn report_active_active(server: &Server, findings: &mut Findings) {
+    let mut fix = vec![
+        "stop all clients, and use a database with one master for locks, or redlock:// with an independent server in \
+         each of three regions",
+    ];
+    let (level, consequence) = if server.allows_active_active() {
+        (Level::Warning, "Clients use this server anyway, because active-active is allowed.")
+    } else {
+        fix.push(
+            "or, to accept the risk of two holders: add active_active=allow to the URL, or set \
+             TENURE_ACTIVE_ACTIVE=allow",
+        );
+        (Level::Error, "Clients refuse to take locks on this server.")
+    };
+
+    let why = format!(
+        "{consequence} Each master grants locks without asking the others. Clients in two regions can therefore hold \
+         the same lock, and their fencing tokens are not ordered."
+    );
+    findings.add(level, "active-active", "it is one of several masters that replicate to each other", &why, &fix);
 }
 
 pub(super) fn warn_of_insecure_tls(findings: &mut Findings) {

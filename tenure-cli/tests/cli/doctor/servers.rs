@@ -232,7 +232,9 @@ fn active_active_replication_is_reported() {
             _ => "+OK\r\n".into(),
         });
         let said = doctor(&server.url());
-        said.has("warning", "active-active", "several masters");
+        let found = said.has("error", "active-active", "several masters");
+        assert!(found["fix"][1].as_str().unwrap().contains("active_active=allow"), "{found}");
+        doctor(&format!("{}?active_active=allow", server.url())).has("warning", "active-active", "several masters");
         assert!(said.findings.iter().all(|one| one["check"] != "role"), "{said:#?}");
     }
 }

@@ -364,7 +364,8 @@ macro_rules! option_setters {
         ///
         /// During an outage, the error is [transient](crate::Error::is_transient), and a wait doesn't call the handler
         /// until its timeout elapses or the outage has lasted for the TTL (and at least 10 s). `Denied`, `Unsupported`,
-        /// `Foreign` and `Corrupt` errors reach the handler immediately, and usually need an operator's attention.
+        /// `Foreign` and `Corrupt` errors reach the handler immediately, and usually need an operator's attention. A wait
+        /// that times out while a restarted Redis holds its grant back reaches the handler as `Unavailable`.
         ///
         /// The handler isn't called if the lock was busy or the request was rejected, and it's never called for a
         /// [lease](crate::Lock::lease). It's allowed to run past the timeout. If it chooses to continue, the client

@@ -55,6 +55,33 @@ async fn tls_trusts_only_the_authority_in_the_url() {
 }
 
 #[tokio::test]
+async fn a_single_word_before_the_at_sign_is_a_password_that_never_reaches_the_acl_log() {
+    let server = testkit::Redis::start();
+    server.command(&["ACL", "SETUSER", "guest", "on", "nopass", "~*", "&*", "+@all"]);
+    server.command(&["ACL", "SETUSER", "alice", "on", ">pw", "~*", "&*", "+@all"]);
+    let at = |login: &str, options: &str| server.url().replace("//", &format!("//{login}")) + options;
+    connect(&at("hunter1@", "")).await;
+    server.command(&["CONFIG", "SET", "requirepass", "hunter2"]);
+
+    for options in ["", "?protocol=2"] {
+        connect(&at("hunter2@", options)).await;
+        connect(&at("guest:@", options)).await;
+        let error = refusal(&at("hunter3@", options)).await;
+        assert!(error.kind() == ErrorKind::Denied && error.to_string().contains("redis://user:@host"), "{error}");
+        assert!(!full_text(&error).contains("hunter"), "{}", full_text(&error));
+    }
+    connect(&at("", "?user=guest")).await;
+    connect(&at("alice@", "?password=pw")).await;
+    let with_password = Redis::builder(patient(&at("alice@", ""))).password(tenure::store::Password::new("pw"));
+    within(with_password.open()).await.unwrap();
+
+    let mut admin = own_connection(&at(":hunter2@", "")).await;
+    let log: redis::Value = redis::cmd("ACL").arg("LOG").query_async(&mut admin).await.unwrap();
+    let log = format!("{log:?}");
+    assert!(log.contains("default") && !log.contains("hunter"), "{log}");
+}
+
+#[tokio::test]
 async fn a_wrong_login_is_refused_and_no_message_shows_a_password() {
     let server = testkit::Redis::start();
     let at = |login: &str| server.url().replace("redis://", &format!("redis://{login}"));
@@ -62,7 +89,7 @@ async fn a_wrong_login_is_refused_and_no_message_shows_a_password() {
     server.command(&["ACL", "SETUSER", "guest", "on", "nopass", "~*", "&*", "+@all"]);
     let store = connect(&at("alice:hunter2%2F@")).await;
     assert!(!format!("{store:?} {store:#?}").contains("hunter2"));
-    connect(&at("guest@")).await;
+    connect(&at("guest:@")).await;
     server.command(&["CONFIG", "SET", "requirepass", "hunter2"]);
     connect(&at(":hunter2@")).await;
 

@@ -459,10 +459,16 @@ impl Redis {
         Error::new(error.kind(), format!("lock {key:?}: Redis at {}: {error}", self.0.server))
     }
 
-    /// Subscribes to notifications if this request may get one, and holds back grants from a freshly started server.
+    /// Keeps the server's fitness up to date, subscribes to notifications if this request may get one, and holds back
+    /// grants from a freshly started server.
     fn finish_request(&self, key: &Key, op: &Op, reply: Reply) -> Reply {
-        let Op::Acquire(acquire) = op else { return reply };
+        // A check after a release would be wasted on a client that is about to close or go idle.
+        if let Op::Release(_) = op {
+            return reply;
+        }
         let Some(master) = self.0.servers.master_of(&self.0.keys, key) else { return reply };
+        master.check_fitness_if_due(self.0.executor);
+        let Op::Acquire(acquire) = op else { return reply };
 
         let may_be_notified = match reply.outcome {
             // If the client opted in, a holder is notified when someone requests or breaks its lock.

@@ -3,7 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::url::Config;
+use super::connection::fitness::AcceptedRisks;
+use super::url::{ACTIVE_ACTIVE_VARIABLE, Config, EVICTION_VARIABLE};
 use super::{Redis, RedisConnection, url};
 use crate::base::env::Executor;
 use crate::base::error::Result;
@@ -17,7 +18,7 @@ pub struct RedisBuilder {
     notification_client: Option<redis::Client>,
     prefix: Option<String>,
     has_plain_names: bool,
-    allows_eviction: bool,
+    accepted_risks: AcceptedRisks,
     password: Option<Password>,
 }
 
@@ -33,7 +34,7 @@ impl RedisBuilder {
             notification_client: None,
             prefix: None,
             has_plain_names: false,
-            allows_eviction: false,
+            accepted_risks: AcceptedRisks::default(),
             password: None,
         }
     }
@@ -61,7 +62,16 @@ impl RedisBuilder {
     /// Such a server can evict a held lock and grant it again, so the lock then has two holders.
     #[must_use]
     pub fn allow_eviction(mut self) -> Self {
-        self.allows_eviction = true;
+        self.accepted_risks.eviction = true;
+        self
+    }
+
+    /// Accepts a server that is one of several masters, like `active_active=allow` in a URL.
+    ///
+    /// Each master grants locks independently, so a lock has two holders whenever clients reach different masters.
+    #[must_use]
+    pub fn allow_active_active(mut self) -> Self {
+        self.accepted_risks.active_active = true;
         self
     }
 
@@ -132,11 +142,12 @@ impl RedisBuilder {
         if self.has_plain_names {
             config.has_plain_names = true;
         }
-        if self.allows_eviction {
-            config.allows_eviction = true;
-        } else if let Source::Connection(_) = self.source {
-            config.allows_eviction = url::environment_allows_eviction()?;
-        }
+        // Parsing a URL has already read the environment.
+        let has_url = matches!(self.source, Source::Url(_));
+        let by_default = |variable| if has_url { Ok(false) } else { url::environment_allows(variable) };
+        let AcceptedRisks { eviction, active_active } = self.accepted_risks;
+        config.accepted_risks.eviction |= eviction || by_default(EVICTION_VARIABLE)?;
+        config.accepted_risks.active_active |= active_active || by_default(ACTIVE_ACTIVE_VARIABLE)?;
         if let Some(password) = &self.password {
             config.login.password = Some(password.clone());
         }

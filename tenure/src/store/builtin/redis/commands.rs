@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 
 use redis::{Cmd, ConnectionAddr, Value};
 use tracing::Level;
@@ -11,11 +12,13 @@ use super::connection::transport::Transport;
 pub use super::scripts::Script as RedisScript;
 use super::scripts::ScriptCalls;
 use super::topologies::server::ServerConnection;
+use super::topologies::sessions::Id as SessionId;
 use super::topologies::target::Target;
 use super::url::{Config, DEFAULT_PREFIX, Topology};
 use super::{errors, scripts};
 use crate::base::env::{self, Env};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sync::Mutex;
 
 /// A connection to one Redis or Valkey server, which reconnects. Clones share it.
 #[derive(Clone)]
@@ -24,6 +27,16 @@ pub struct RedisCommands {
     server: String,
     prefix: String,
     url: String,
+    /// `None` unless the user of this connection requires a durable server.
+    durability_check: Arc<Mutex<Option<DurabilityCheck>>>,
+}
+
+/// The latest check that the server has passed.
+#[derive(Clone, Copy)]
+struct DurabilityCheck {
+    session: SessionId,
+    /// Names the data in the error message.
+    kept: &'static str,
 }
 
 impl RedisCommands {
@@ -56,7 +69,7 @@ impl RedisCommands {
         let url = url_without_login(&config, url);
         let connection = ServerConnection::new(config, Target::Server, Env::system());
         connection.open().await?;
-        Ok(Self { connection, server, prefix, url })
+        Ok(Self { connection, server, prefix, url, durability_check: Arc::default() })
     }
 
     /// The server's address, for messages.
@@ -128,6 +141,8 @@ impl RedisCommands {
     ///
     /// The script may have run.
     pub async fn run(&self, what: &str, script: &RedisScript, keys: &[&[u8]], args: &[&[u8]]) -> Result<Value> {
+        self.require_durable_on_new_connection().await?;
+
         let mut call = redis::cmd("EVALSHA");
         call.arg(&script.sha).arg(keys.len());
         for word in keys.iter().chain(args) {
@@ -139,7 +154,7 @@ impl RedisCommands {
     }
 
     /// Checks that the server keeps everything that it acknowledges. `kept` names the data in the error message, such
-    /// as "a decision".
+    /// as "a decision". Once the check has passed, it's repeated before the first script on each new connection.
     ///
     /// # Errors
     ///
@@ -148,7 +163,8 @@ impl RedisCommands {
     /// # Cancel safety
     ///
     /// It only reads.
-    pub async fn require_durable(&self, kept: &str) -> Result<()> {
+    pub async fn require_durable(&self, kept: &'static str) -> Result<()> {
+        let session = self.connection.session_id().await?;
         let settings = self.settings_for_durability().await?;
         let is_set = |name: &str, value: &str| settings.get(name).is_some_and(|set_to| set_to == value);
 
@@ -172,6 +188,7 @@ impl RedisCommands {
         }
 
         if settings_to_change.is_empty() {
+            *self.durability_check.lock() = Some(DurabilityCheck { session, kept });
             return Ok(());
         }
         let mut message = format!(
@@ -186,6 +203,15 @@ impl RedisCommands {
             );
         }
         Err(Error::new(ErrorKind::Unsupported, message))
+    }
+
+    /// A restart undoes `CONFIG SET`, and the address may lead to another server by now.
+    async fn require_durable_on_new_connection(&self) -> Result<()> {
+        let Some(check) = *self.durability_check.lock() else { return Ok(()) };
+        if self.connection.session_id().await? == check.session {
+            return Ok(());
+        }
+        Box::pin(self.require_durable(check.kept)).await
     }
 
     async fn settings_for_durability(&self) -> Result<BTreeMap<String, String>> {

@@ -117,7 +117,12 @@ impl Server {
 
     /// Whether clients accept a server that evicts keys.
     pub fn allows_eviction(&self) -> bool {
-        self.config.allows_eviction
+        self.config.accepted_risks.eviction
+    }
+
+    /// Whether clients accept a server that is one of several masters.
+    pub fn allows_active_active(&self) -> bool {
+        self.config.accepted_risks.active_active
     }
 
     /// Whether the URL disables certificate verification.

@@ -19,6 +19,7 @@ use std::time::Duration;
 use redis::ConnectionAddr;
 
 use super::address_map::AddressMap;
+use super::connection::fitness::AcceptedRisks;
 use crate::base::duration::check_range;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::system;
@@ -61,8 +62,7 @@ pub(crate) struct Config {
     pub(super) read_replica: bool,
     /// Don't request RESP3, which means no notifications.
     pub(super) is_resp2: bool,
-    /// The user accepts a server that evicts keys.
-    pub(super) allows_eviction: bool,
+    pub(super) accepted_risks: AcceptedRisks,
 }
 
 /// Where the locks are stored.
@@ -83,8 +83,10 @@ pub(super) enum Topology {
 
 #[derive(Clone, Default)]
 pub(super) struct Login {
-    /// Without a password, this may really be the default user's password, and must never be shown.
     pub(super) user: Option<String>,
+    /// `user` is the word in `redis://word@host`. Unless a password comes from elsewhere, that word is the default
+    /// user's password, as it is for redis-cli, and must never be shown or sent as a user name.
+    pub(super) is_user_ambiguous: bool,
     pub(super) password: Option<Password>,
     pub(super) database: i64,
 }
@@ -96,6 +98,8 @@ impl fmt::Debug for Config {
 }
 
 pub(super) const DEFAULT_PREFIX: &str = "tenure";
+pub(super) const EVICTION_VARIABLE: &str = "TENURE_EVICTION";
+pub(super) const ACTIVE_ACTIVE_VARIABLE: &str = "TENURE_ACTIVE_ACTIVE";
 const PORT: u16 = 6379;
 const SENTINEL_PORT: u16 = 26_379;
 /// The allowed range for timeout options.
@@ -142,7 +146,7 @@ impl Config {
             replicas: 0,
             read_replica: false,
             is_resp2: false,
-            allows_eviction: false,
+            accepted_risks: AcceptedRisks::default(),
         }
     }
 
@@ -167,6 +171,7 @@ impl Config {
         let settings = info.redis_settings();
         let login = Login {
             user: settings.username().map(str::to_owned),
+            is_user_ambiguous: settings.password().is_none(),
             password: settings.password().map(Password::new),
             database: settings.db(),
         };
@@ -226,9 +231,9 @@ impl Config {
             self.read_replica = is_replica;
         }
 
-        self.allows_eviction = match options.take_choice("eviction", &[("refuse", false), ("allow", true)])? {
-            Some(allows) => allows,
-            None => environment_allows_eviction()?,
+        self.accepted_risks = AcceptedRisks {
+            eviction: take_risk(options, "eviction", EVICTION_VARIABLE)?,
+            active_active: take_risk(options, "active_active", ACTIVE_ACTIVE_VARIABLE)?,
         };
 
         let is_resp2_by_value = [("2", true), ("3", false), ("resp2", true), ("resp3", false)];
@@ -282,13 +287,21 @@ impl Config {
     }
 }
 
-/// Reads `TENURE_EVICTION`, the default for `eviction`. It's useful if the URL is shared with clients that reject that
+/// Whether the option `name`, or else the environment variable, accepts a risk.
+fn take_risk(options: &mut Options<'_>, name: &'static str, variable: &str) -> Result<bool> {
+    match options.take_choice(name, &[("refuse", false), ("allow", true)])? {
+        Some(allows) => Ok(allows),
+        None => environment_allows(variable),
+    }
+}
+
+/// Reads the default for an option that accepts a risk. It's useful if the URL is shared with clients that reject that
 /// option.
-pub(super) fn environment_allows_eviction() -> Result<bool> {
-    match std::env::var_os("TENURE_EVICTION").unwrap_or_default().to_str() {
+pub(super) fn environment_allows(variable: &str) -> Result<bool> {
+    match std::env::var_os(variable).unwrap_or_default().to_str() {
         Some("allow") => Ok(true),
         Some("refuse" | "") => Ok(false),
-        _ => Err(invalid("invalid value in TENURE_EVICTION: expected allow or refuse")),
+        _ => Err(invalid(format!("invalid value in {variable}: expected allow or refuse"))),
     }
 }
 
@@ -375,7 +388,7 @@ fn sentinel_login(options: &mut Options<'_>) -> Result<Login> {
         (None, Some(file)) => Some(Password::file(file)),
         (None, None) => None,
     };
-    Ok(Login { user: options.take("sentinel_user")?, password, database: 0 })
+    Ok(Login { user: options.take("sentinel_user")?, is_user_ambiguous: false, password, database: 0 })
 }
 
 fn address_map(topology: &Topology, options: &mut Options<'_>) -> Result<AddressMap> {
@@ -426,6 +439,7 @@ fn agreed_value<T: PartialEq>(what: &str, values: impl IntoIterator<Item = Optio
 fn login(url: &mut Url<'_>, database_in_path: Option<String>) -> Result<Login> {
     let user = url.user()?;
     let password = url.password()?;
+    let is_user_ambiguous = user.is_some() && password.is_none();
     let options = &mut url.options;
 
     let database_in_option = options.take("db")?;
@@ -438,7 +452,7 @@ fn login(url: &mut Url<'_>, database_in_path: Option<String>) -> Result<Login> {
     let user = agreed_value("the user", [user, options.take("user")?, options.take("username")?])?;
     let password = agreed_value("the password", [password, options.take("password")?, options.take("pass")?])?;
     // `Password::of_url` also takes the option `password_file`.
-    Ok(Login { user, password: Password::of_url(password, options)?, database: i64::from(database) })
+    Ok(Login { user, is_user_ambiguous, password: Password::of_url(password, options)?, database: i64::from(database) })
 }
 
 /// Takes the TLS options, including those of redis-py, redis-rs and go-redis. `None` if the URL doesn't use TLS.

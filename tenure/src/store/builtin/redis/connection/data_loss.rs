@@ -28,8 +28,9 @@ const SECOND: Micros = 1_000_000;
 const HOLD_BACK: Duration = Duration::from_secs(2);
 /// A cluster master replies `CLUSTERDOWN` for this long after starting, so holders can't find out they lost a lock.
 const CLUSTER_START: Duration = Duration::from_secs(2);
-/// The default TTL. Once a server is this old, holders from before its restart have given up on their own.
-const OLD_ENOUGH: Duration = Duration::from_secs(30);
+/// The default TTL. Once a server has been reachable for this long, holders from before its restart have reconnected,
+/// or given up on their own.
+pub(crate) const OLD_ENOUGH: Duration = Duration::from_secs(30);
 
 /// One run of a server process, as seen when a connection starts.
 #[derive(Clone, Debug, Default)]
@@ -68,9 +69,7 @@ impl ServerRun {
     pub(crate) fn questions(marker_key: Option<&str>) -> Vec<Cmd> {
         let mut questions = vec![
             redis::cmd("TIME"),
-            redis::cmd("INFO").arg("server").take(),
-            redis::cmd("INFO").arg("persistence").take(),
-            redis::cmd("INFO").arg("replication").take(),
+            redis::cmd("INFO"),
             // Before Redis 7.0, `CONFIG GET` takes only one argument, so use a pattern that matches both `appendfsync`
             // and `no-appendfsync-on-rewrite`.
             redis::cmd("CONFIG").arg("GET").arg("*appendfsync*").take(),
@@ -81,8 +80,8 @@ impl ServerRun {
         questions
     }
 
-    /// Picks the `INFO server` reply from the replies to [`questions`](Self::questions).
-    pub(crate) fn server_info(answers: &[Value]) -> &Value {
+    /// Picks the `INFO` reply from the replies to [`questions`](Self::questions).
+    pub(crate) fn info(answers: &[Value]) -> &Value {
         &answers[1]
     }
 
@@ -96,15 +95,15 @@ impl ServerRun {
             return Err(errors::refused(server, "connecting", error));
         }
 
-        let Some((answers_about_server, answers_about_marker)) = answers.split_first_chunk::<5>() else {
+        let Some((answers_about_server, answers_about_marker)) = answers.split_first_chunk::<3>() else {
             // Replies are missing, so we can't tell what the server has kept.
             return Ok(Self::default());
         };
-        let [time, server_info, persistence_info, replication_info, fsync_settings] = answers_about_server;
+        let [time, info, fsync_settings] = answers_about_server;
         let marker_answer = answers_about_marker.first();
         // A cluster node replies to that `GET` with `CLUSTERDOWN` instead. A connection that started now would use up
         // its hold-back while no holder can find out that it lost its lock.
-        if field(persistence_info, "loading").is_some_and(|loading| loading == "1") {
+        if field(info, "loading").is_some_and(|loading| loading == "1") {
             let message = format!("connecting: Redis at {server} is still loading its data. Try again later");
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
@@ -115,34 +114,33 @@ impl ServerRun {
             Value::ServerError(error) if errors::may_have_run(error) => Env::system().wall(),
             _ => seconds * SECOND + micros,
         };
-        let id = field(server_info, "run_id").unwrap_or_default();
-        let uptime: Option<u64> = field(server_info, "uptime_in_seconds").and_then(|text| text.parse().ok());
+        let id = field(info, "run_id").unwrap_or_default();
+        let uptime: Option<u64> = field(info, "uptime_in_seconds").and_then(|text| text.parse().ok());
         // Uptime is in whole seconds, so it may be overstated by up to one.
         let certain_uptime = uptime.unwrap_or(0).saturating_sub(1) * SECOND;
         // Uptime increments whenever the server's clock starts a new second. `TIME` may be from the previous one.
-        let time_of_info: Option<Micros> = field(server_info, "server_time_usec").and_then(|text| text.parse().ok());
+        let time_of_info: Option<Micros> = field(info, "server_time_usec").and_then(|text| text.parse().ok());
         let part_of_second = time_of_info.unwrap_or(0) % SECOND;
         let age = uptime.map(|seconds| if seconds == 0 { 0 } else { certain_uptime + part_of_second });
 
         let marker = marker_answer.and_then(Marker::read);
         // Replicas copy their master's marker, so a former replica with another run's marker took over in a failover.
         let has_marker_of_other_run = marker.as_ref().is_some_and(|marker| marker.run_id != id);
-        let has_taken_over = may_have_been_replica(replication_info) && has_marker_of_other_run;
-        let has_history = field(replication_info, "repl_backlog_active").is_some_and(|active| active == "1");
+        let has_taken_over = may_have_been_replica(info) && has_marker_of_other_run;
+        let has_history = field(info, "repl_backlog_active").is_some_and(|active| active == "1");
         Ok(Self {
             id,
-            history: field(replication_info, "master_replid").filter(|_| has_history),
-            former_history: field(replication_info, "master_replid2")
-                .filter(|_| may_have_been_replica(replication_info)),
+            history: field(info, "master_replid").filter(|_| has_history),
+            former_history: field(info, "master_replid2").filter(|_| may_have_been_replica(info)),
             now,
             started: now.saturating_sub(certain_uptime),
             age: age.map(Duration::from_micros),
             // Valkey 8 and later use the second name.
             is_in_cluster: ["redis_mode", "server_mode"]
                 .iter()
-                .any(|name| field(server_info, name).is_some_and(|mode| mode == "cluster")),
-            is_durable: is_durable(persistence_info, fsync_settings),
-            lacks_log: field(persistence_info, "aof_enabled").is_some_and(|value| value == "0"),
+                .any(|name| field(info, name).is_some_and(|mode| mode == "cluster")),
+            is_durable: is_durable(info, fsync_settings),
+            lacks_log: field(info, "aof_enabled").is_some_and(|value| value == "0"),
             marker,
             taken_over_at: if has_taken_over { Some(now) } else { None },
         })
@@ -223,15 +221,19 @@ impl ServerRun {
 
     /// How long to hold back grants from the start of this connection, so that a holder whose lock the server forgot
     /// can stop first. `before` is the run last seen at this address, and `is_local` means that the address is one of
-    /// this machine's usual ones.
-    pub(crate) fn hold_back(&self, before: &Self, is_local: bool) -> Duration {
-        let Some(age) = self.age.filter(|age| *age < OLD_ENOUGH && !self.is_durable) else { return Duration::ZERO };
+    /// this machine's usual ones. `outage` is how long this client has just been failing to connect.
+    ///
+    /// The server's persistence settings don't matter, because it may have started without its files.
+    pub(crate) fn hold_back(&self, before: &Self, is_local: bool, outage: Duration) -> Duration {
+        let Some(age) = self.age else { return Duration::ZERO };
 
         let length = if self.is_in_cluster { CLUSTER_START + HOLD_BACK } else { HOLD_BACK };
-        let has_seen_restart = !before.id.is_empty() && !self.is_same_as(before);
-        if has_seen_restart {
-            // The server's age includes the time spent loading data, when no holder could connect.
-            length
+        let has_seen_other_run = !before.id.is_empty() && !self.is_same_as(before);
+        if has_seen_other_run {
+            // Holders probably couldn't connect during the outage either, while the server was loading its data or had
+            // no route. A server that was already old before it has taken over in a failover.
+            let age_before_outage = age.saturating_sub(outage);
+            if age_before_outage < OLD_ENOUGH { length } else { Duration::ZERO }
         } else if is_local {
             // A new server looks exactly like one that has lost everything. A local one is probably for a test.
             Duration::ZERO
@@ -269,15 +271,15 @@ impl Marker {
 ///
 /// `master_replid2` identifies the master it followed until its promotion. A restart with AOF zeroes it. After a
 /// restart from an RDB file, the server may be treated as having taken over, which errs on the safe side.
-fn may_have_been_replica(replication_info: &Value) -> bool {
-    let Some(former_master) = field(replication_info, "master_replid2") else { return true };
+fn may_have_been_replica(info: &Value) -> bool {
+    let Some(former_master) = field(info, "master_replid2") else { return true };
     former_master.chars().any(|digit| digit != '0')
 }
 
-fn is_durable(persistence_info: &Value, fsync_settings: &Value) -> bool {
+fn is_durable(info: &Value, fsync_settings: &Value) -> bool {
     let settings: Vec<(String, String)> = redis::from_redis_value_ref(fsync_settings).unwrap_or_default();
     let is_set = |name: &str, value: &str| settings.iter().any(|(key, set_to)| key == name && set_to == value);
-    let has_aof = field(persistence_info, "aof_enabled").is_some_and(|value| value == "1");
+    let has_aof = field(info, "aof_enabled").is_some_and(|value| value == "1");
     has_aof && is_set("appendfsync", "always") && !is_set("no-appendfsync-on-rewrite", "yes")
 }
 
@@ -299,9 +301,10 @@ mod tests {
         let of_map = |name: &str, value: &str| (text(name.into()), text(value.into()));
         let answers = [
             Value::Array(vec![text("100".into()), text("7".into())]),
-            text(format!("# Server\r\nrun_id:{id}\r\nserver_time_usec:{NOW}\r\nuptime_in_seconds:{uptime}\r\n")),
-            text(format!("# Persistence\r\naof_enabled:{aof}\r\n")),
-            text("# Replication\r\nmaster_replid2:0000\r\n".into()),
+            text(format!(
+                "run_id:{id}\r\nserver_time_usec:{NOW}\r\nuptime_in_seconds:{uptime}\r\naof_enabled:{aof}\r\n\
+                 master_replid2:0000\r\n"
+            )),
             Value::Map(vec![of_map("appendfsync", fsync)]),
             marker.map_or(Value::Nil, |marker| text(marker.into())),
         ];
@@ -326,24 +329,28 @@ mod tests {
     }
 
     /// A server with no marker, whose `TIME` is the last microsecond of a second.
-    fn run_with_info(server_info: &str, persistence_info: &str) -> Result<ServerRun> {
+    fn run_with_info(info: &str) -> Result<ServerRun> {
         let text = |text: &str| Value::BulkString(text.replace(' ', "\r\n").into());
         let time = Value::Array(vec![text("100"), text("999999")]);
-        ServerRun::of("", &[time, text(server_info), text(persistence_info), Value::Nil, Value::Nil, Value::Nil])
+        ServerRun::of("", &[time, text(info), Value::Nil, Value::Nil])
     }
 
     #[test]
     fn a_second_that_begins_between_two_answers_does_not_shorten_the_hold_back() {
         for server_info in ["server_time_usec:101000000 uptime_in_seconds:2", "uptime_in_seconds:2"] {
-            let run = run_with_info(server_info, "").unwrap();
-            assert_eq!(run.hold_back(&ServerRun::default(), false), Duration::from_secs(1), "{server_info}");
+            let run = run_with_info(server_info).unwrap();
+            assert_eq!(
+                run.hold_back(&ServerRun::default(), false, Duration::ZERO),
+                Duration::from_secs(1),
+                "{server_info}"
+            );
         }
     }
 
     #[test]
     fn a_server_that_is_loading_its_data_is_unavailable_even_if_it_refuses_no_question() {
-        assert_eq!(run_with_info("", "loading:1 async_loading:0").unwrap_err().kind(), ErrorKind::Unavailable);
-        assert!(run_with_info("", "loading:0 async_loading:1").is_ok());
+        assert_eq!(run_with_info("loading:1 async_loading:0").unwrap_err().kind(), ErrorKind::Unavailable);
+        assert!(run_with_info("loading:0 async_loading:1").is_ok());
     }
 
     #[test]
@@ -361,10 +368,23 @@ mod tests {
             ("a restart in a cluster", ServerRun { is_in_cluster: true, ..stock(0) }, &before, false, 4_000_000),
             ("a restart long ago", stock(31), &before, false, 0),
             ("a restart that may have lost a second", run("b", 0, 1, "everysec", None), &before, false, 2_000_000),
-            ("a restart with everything on disk", run("b", 0, 1, "always", None), &before, false, 0),
+            ("a restart that may have lost the disk", run("b", 0, 1, "always", None), &before, false, 2_000_000),
             ("a server without INFO", ServerRun::default(), &none, false, 0),
         ] {
-            assert_eq!(run.hold_back(before, is_local), Duration::from_micros(micros), "{what}");
+            assert_eq!(run.hold_back(before, is_local, Duration::ZERO), Duration::from_micros(micros), "{what}");
+        }
+    }
+
+    #[test]
+    fn the_time_for_which_a_restarted_server_was_unreachable_does_not_count() {
+        let before = run("a", 100, 0, "no", None);
+        for (what, uptime, outage, is_held_back) in [
+            ("a route that returns late", 32, 32, true),
+            ("a route that returns an hour late", 3_600, 3_590, true),
+            ("a failover to a replica", 3_600, 40, false),
+        ] {
+            let wait = run("b", uptime, 0, "no", None).hold_back(&before, false, Duration::from_secs(outage));
+            assert_eq!(wait, if is_held_back { HOLD_BACK } else { Duration::ZERO }, "{what}");
         }
     }
 
@@ -372,7 +392,7 @@ mod tests {
     fn a_server_for_which_a_proxy_answers_counts_as_new() {
         let before = Env::system().wall();
         let failure = redis::parse_redis_value(b"-no upstream host\r\n").unwrap();
-        assert!(ServerRun::of("", &vec![failure; 6]).unwrap().kept_since() >= before);
+        assert!(ServerRun::of("", &vec![failure; 4]).unwrap().kept_since() >= before);
     }
 
     #[test]
@@ -380,7 +400,7 @@ mod tests {
         let denied = || Value::Nil;
         let time = || Value::Array(vec![Value::BulkString("100".into()), Value::BulkString("7".into())]);
         for marker in [Value::Nil, Value::BulkString("0 ".into())] {
-            let run = ServerRun::of("", &[time(), denied(), denied(), denied(), denied(), marker]).unwrap();
+            let run = ServerRun::of("", &[time(), denied(), denied(), marker]).unwrap();
             assert_eq!(run.kept_since(), NOW);
         }
     }

@@ -14,7 +14,7 @@ use crate::base::env::{Env, Executor};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::system;
 use crate::store::builtin::redis::errors;
-use crate::store::builtin::redis::url::{Address, Config};
+use crate::store::builtin::redis::url::{Address, Config, Login};
 use crate::store::shared::net;
 use crate::store::shared::net::server::KnownServer;
 use crate::store::shared::net::tls::Connector;
@@ -53,6 +53,19 @@ struct Credentials<'a> {
     password: Option<&'a str>,
 }
 
+impl<'a> Credentials<'a> {
+    /// `password` is the current value of the login's password.
+    fn new(login: &'a Login, password: Option<&'a str>) -> Self {
+        match (login.user.as_deref(), password) {
+            // Never try this word as a user name, because the server writes a rejected name to its `ACL LOG`.
+            (Some(word), None) if login.is_user_ambiguous => Self { user: None, password: Some(word) },
+            // The server expects a password with every user name, even if the user has none.
+            (Some(user), None) => Self { user: Some(user), password: Some("") },
+            (user, password) => Self { user, password },
+        }
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Protocol {
     Resp2,
@@ -69,20 +82,18 @@ async fn open_and_log_in(
     let mut socket = Socket::new(env.clone(), &config.server, stream, config.response_timeout, on_event);
     let wanted_protocol = if config.is_resp2 { Protocol::Resp2 } else { Protocol::Resp3 };
 
-    let user = config.login.user.as_deref();
-    let is_user_without_password = user.is_some() && password.is_none();
-    // The server expects a password with every user name, even if the user has none.
-    let password = if is_user_without_password { Some("") } else { password.as_deref() };
-    let mut greeted = greet(&mut socket, &config, wanted_protocol, Credentials { user, password }).await;
+    let credentials = Credentials::new(&config.login, password.as_deref());
+    let greeted = greet(&mut socket, &config, wanted_protocol, credentials).await;
+    let identity = greeted.map_err(|error| with_advice_on_lone_word(error, &config.login))?;
+    Ok((socket, identity))
+}
 
-    let is_login_refused = greeted.as_ref().is_err_and(|error| error.cause() == Cause::WrongLogin);
-    if is_user_without_password && is_login_refused {
-        // The first greeting may have switched the connection to RESP3.
-        let present_protocol = if socket.has_pushes { Protocol::Resp3 } else { Protocol::Resp2 };
-        // We read `redis://word@host` as a user name, but redis-cli reads it as a password, so try that too.
-        greeted = greet(&mut socket, &config, present_protocol, Credentials { user: None, password: user }).await;
+fn with_advice_on_lone_word(error: Error, login: &Login) -> Error {
+    if error.cause() != Cause::WrongLogin || !login.is_user_ambiguous || login.password.is_some() {
+        return error;
     }
-    Ok((socket, greeted?))
+    let advice = "A single word before the @ is the password. For a user who has none, write redis://user:@host";
+    Error::new(error.kind(), format!("{error}. {advice}")).with_cause(Cause::WrongLogin)
 }
 
 /// Improves a [`connect`] error if the server is a proxy that hangs up on the greeting.

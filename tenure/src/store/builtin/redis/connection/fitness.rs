@@ -1,11 +1,14 @@
-//! Recognises servers that are unsafe for locks: those that evict keys, and builds on which our scripts go wrong.
+//! Recognises servers that are unsafe for locks: those that evict keys or are one of several masters, and builds on
+//! which our scripts go wrong.
 //!
 //! A server that doesn't tell passes, because many proxies have no `INFO`. `tenure doctor` warns about those.
 
 use redis::{Cmd, Value};
 
 use super::data_loss::field;
+use super::role::ACTIVE_REPLICA;
 use crate::base::error::{Error, invalid};
+use crate::store::builtin::redis::errors;
 
 /// What makes a server unfit, if anything.
 #[derive(Clone, Debug, Default)]
@@ -14,6 +17,19 @@ pub(crate) struct Fitness {
     pub(crate) unsupported: Option<Unsupported>,
     /// Its `maxmemory-policy`, if it evicts keys.
     pub(crate) eviction_policy: Option<String>,
+    /// It's KeyDB with `active-replica yes`, and replicates another master.
+    pub(crate) is_active_replica: bool,
+    /// It's an Active-Active database of Redis Enterprise or Redis Cloud.
+    pub(crate) is_crdt: bool,
+    /// The server lacks `INFO`, or this user may not call it.
+    pub(crate) is_question_rejected: bool,
+}
+
+/// The kinds of unfit server that the user has chosen to use anyway.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct AcceptedRisks {
+    pub(crate) eviction: bool,
+    pub(crate) active_active: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,8 +40,7 @@ pub(crate) enum Unsupported {
 }
 
 impl Unsupported {
-    /// Parses the `INFO server` reply.
-    pub(crate) fn of(server_info: &Value) -> Option<Self> {
+    fn of(server_info: &Value) -> Option<Self> {
         if field(server_info, "dragonfly_version").is_some() {
             return Some(Self::OtherLua);
         }
@@ -34,10 +49,45 @@ impl Unsupported {
 }
 
 impl Fitness {
+    /// Knows nothing yet.
+    pub(crate) fn of(server: &str) -> Self {
+        Self { server: server.to_owned(), ..Self::default() }
+    }
+
+    /// The command for [`record`](Self::record). Managed services often lack `CONFIG GET`, but they do have `INFO`.
+    pub(crate) fn question() -> Cmd {
+        redis::cmd("INFO")
+    }
+
+    /// Records the reply to the [`question`](Self::question).
+    pub(crate) fn record(&mut self, info: &Value) {
+        // An error such as `BUSY` must not lift a refusal.
+        if let Value::ServerError(error) = info {
+            self.is_question_rejected = errors::is_lasting_rejection(error);
+            return;
+        }
+
+        self.is_question_rejected = false;
+        // The probe may have recognised a build that `INFO` doesn't reveal.
+        self.unsupported = Unsupported::of(info).or(self.unsupported);
+        self.eviction_policy = eviction_policy(info);
+        self.is_active_replica = field(info, "role").is_some_and(|role| role == ACTIVE_REPLICA);
+    }
+
+    /// The command for [`record_crdt`](Self::record_crdt). A database is created as Active-Active, so the answer only
+    /// changes with the connection.
+    pub(crate) fn crdt_question() -> Cmd {
+        redis::cmd("INFO").arg("crdt").take()
+    }
+
+    pub(crate) fn record_crdt(&mut self, crdt_info: &Value) {
+        self.is_crdt = field(crdt_info, "crdt_config_version").is_some();
+    }
+
     /// The error for new locks, if the server is unfit.
     ///
     /// Its kind is `Invalid`, because neither a fallback handler nor a breaker may take it for a failure of the store.
-    pub(crate) fn refusal(&self, allows_eviction: bool) -> Option<Error> {
+    pub(crate) fn refusal(&self, accepted: AcceptedRisks) -> Option<Error> {
         const MOVE_LOCKS: &str = "Stop all clients, and move the locks to a 64-bit Redis or Valkey";
         let problem = match (self.unsupported, &self.eviction_policy) {
             (Some(Unsupported::Bits32), _) => {
@@ -46,7 +96,13 @@ impl Fitness {
             (Some(Unsupported::OtherLua), _) => {
                 format!("is Dragonfly or another server without Lua 5.1, on which a contended lock fails. {MOVE_LOCKS}")
             }
-            (None, Some(policy)) if !allows_eviction => format!(
+            (None, _) if (self.is_active_replica || self.is_crdt) && !accepted.active_active => {
+                "is one of several masters (active-active), each of which can grant the same lock. Stop all clients, \
+                 and move the locks to a Redis with one master. To accept the risk of two holders, add \
+                 active_active=allow to the URL or set TENURE_ACTIVE_ACTIVE=allow in this process's environment"
+                    .to_owned()
+            }
+            (None, Some(policy)) if !accepted.eviction => format!(
                 "has maxmemory-policy {policy}, so it can evict a held lock and grant it again. Set maxmemory-policy \
                  noeviction, or use a separate Redis if this one is a cache. To accept the risk of two holders, add \
                  eviction=allow to the URL or set TENURE_EVICTION=allow in this process's environment"
@@ -57,13 +113,8 @@ impl Fitness {
     }
 }
 
-/// The command for [`eviction_policy`]. Managed services often lack `CONFIG GET`, but they do have `INFO`.
-pub(crate) fn eviction_question() -> Cmd {
-    redis::cmd("INFO").arg("memory").take()
-}
-
 /// The server's `maxmemory-policy`, if it evicts keys. Locks have an expiry, so `volatile-*` evicts them too.
-pub(crate) fn eviction_policy(memory_info: &Value) -> Option<String> {
+fn eviction_policy(memory_info: &Value) -> Option<String> {
     // A service that hides its limit still has one.
     let is_unlimited = field(memory_info, "maxmemory").is_some_and(|limit| limit == "0");
     let evicts = |policy: &String| policy.starts_with("volatile-") || policy.starts_with("allkeys-");
@@ -89,6 +140,22 @@ mod tests {
             ("used_memory:100", false),
         ] {
             assert_eq!(eviction_policy(&info(lines)).is_some(), evicts, "{lines}");
+        }
+    }
+
+    #[test]
+    fn an_error_lifts_no_refusal_and_only_a_lasting_one_ends_the_checks() {
+        for (error, is_rejected) in [
+            ("NOPERM this user has no permissions to run the 'info' command", true),
+            ("ERR unknown command 'INFO'", true),
+            ("BUSY Redis is busy running a script", false),
+            ("upstream failure", false),
+        ] {
+            let mut fitness = Fitness::of("");
+            fitness.record(&info("maxmemory_policy:volatile-lru"));
+            fitness.record(&redis::parse_redis_value(format!("-{error}\r\n").as_bytes()).unwrap());
+            assert!(fitness.refusal(AcceptedRisks::default()).is_some(), "{error}");
+            assert_eq!(fitness.is_question_rejected, is_rejected, "{error}");
         }
     }
 

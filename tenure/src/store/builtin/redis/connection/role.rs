@@ -14,6 +14,9 @@ const PERIOD_IF_READ_ONLY: Duration = Duration::from_secs(1);
 /// The same, for a server that doesn't report the setting.
 const PERIOD_IF_UNKNOWN: Duration = Duration::from_millis(100);
 
+/// The role of a KeyDB server that accepts writes while it replicates another master.
+pub(super) const ACTIVE_REPLICA: &str = "active-replica";
+
 /// What a server says about itself. A proxy may say nothing.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Identity {
@@ -22,7 +25,7 @@ pub(crate) struct Identity {
     program: String,
     /// `standalone`, `cluster` or `sentinel`.
     pub(crate) mode: String,
-    pub(crate) is_replica: bool,
+    role: String,
 }
 
 impl Identity {
@@ -36,12 +39,7 @@ impl Identity {
         let field = |name: &str| -> String {
             hello.get(name).and_then(|value| redis::from_redis_value_ref(value).ok()).unwrap_or_default()
         };
-        Self {
-            version: field("version"),
-            program: field("server"),
-            mode: field("mode"),
-            is_replica: is_replica(&field("role")),
-        }
+        Self { version: field("version"), program: field("server"), mode: field("mode"), role: field("role") }
     }
 
     /// Missing fields are treated as empty.
@@ -63,8 +61,16 @@ impl Identity {
             program: String::new(),
             // Valkey 8 and later call this field `server_mode`.
             mode: field(&["redis_mode", "server_mode"]).to_owned(),
-            is_replica: is_replica(field(&["role"])),
+            role: field(&["role"]).to_owned(),
         }
+    }
+
+    pub(crate) fn is_replica(&self) -> bool {
+        matches!(self.role.as_str(), "replica" | "slave")
+    }
+
+    pub(crate) fn is_active_replica(&self) -> bool {
+        self.role == ACTIVE_REPLICA
     }
 
     pub(crate) fn is_valkey(&self) -> bool {
@@ -91,20 +97,17 @@ impl Identity {
         Err(Error::new(ErrorKind::Unsupported, format!("Redis at {name} {problem}")).with_cause(cause))
     }
 
-    /// Rejects a server that has joined a cluster since reporting `first`, because our keys were chosen without slots.
-    pub(crate) fn check_has_joined_no_cluster(&self, first: &Self, name: &str) -> Result<()> {
-        let has_joined_cluster = first.mode == "standalone" && self.mode == "cluster";
-        if !has_joined_cluster {
-            return Ok(());
-        }
-
-        let message = format!("Redis at {name} has become a cluster node. Restart this program with redis-cluster://");
+    /// Rejects a server that has joined or left a cluster since reporting `first`, because that decided our keys. New
+    /// clients would take their fencing tokens from other clocks.
+    pub(crate) fn check_has_same_mode(&self, first: &Self, name: &str) -> Result<()> {
+        let problem = match (first.mode.as_str(), self.mode.as_str()) {
+            ("standalone", "cluster") => "has become a cluster node. Restart this program with redis-cluster://",
+            ("cluster", "standalone") => "is no longer a cluster. Restart this program",
+            _ => return Ok(()),
+        };
+        let message = format!("Redis at {name} {problem}");
         Err(Error::new(ErrorKind::Unsupported, message))
     }
-}
-
-fn is_replica(role: &str) -> bool {
-    matches!(role, "replica" | "slave")
 }
 
 /// The role of the server behind one connection.
@@ -114,6 +117,8 @@ pub(crate) enum Role {
     Master {
         since: Moment,
         period: Duration,
+        /// A write has already set out to check ahead of time.
+        is_asked_early: bool,
     },
     Replica,
     /// The server doesn't report a role, or is part of a cluster, whose replicas redirect all writes.
@@ -131,7 +136,7 @@ impl Role {
         if identity.version.is_empty() || identity.mode == "cluster" {
             return Self::Unchecked;
         }
-        if identity.is_replica {
+        if identity.is_replica() {
             return Self::Replica;
         }
 
@@ -144,7 +149,32 @@ impl Role {
             Some(_) => Duration::ZERO,
             None => PERIOD_IF_UNKNOWN,
         };
-        Self::Master { since, period }
+        Self::Master { since, period, is_asked_early: false }
+    }
+
+    /// Whether a write at `now` must be followed by a check. The caller has to send one if so.
+    ///
+    /// Once a check is due, every write carries one until the first reply arrives, and none is batched. So one write
+    /// checks when a quarter of the period is left.
+    pub(crate) fn claim_check(&mut self, now: Moment) -> bool {
+        match self {
+            Self::Master { since, period, is_asked_early } => {
+                let age = now - *since;
+                let asks_early = !*is_asked_early && age >= *period - *period / 4;
+                *is_asked_early |= asks_early;
+                asks_early || age >= *period
+            }
+            Self::Replica => true,
+            Self::Unchecked => false,
+        }
+    }
+
+    /// Records that the server was still a master when it answered a check sent at `asked_at`.
+    pub(crate) fn confirm(&mut self, asked_at: Moment) {
+        if let Self::Master { since, is_asked_early, .. } = self {
+            *since = asked_at;
+            *is_asked_early = false;
+        }
     }
 }
 
@@ -158,6 +188,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn one_write_checks_ahead_of_time_and_all_do_once_the_check_is_due() {
+        let at = |millis| Moment::default() + Duration::from_millis(millis);
+        let mut role = Role::Master { since: at(0), period: PERIOD_IF_UNKNOWN, is_asked_early: false };
+        let claims = [74, 75, 76, 99, 100, 101].map(|millis| role.claim_check(at(millis)));
+        assert_eq!(claims, [false, true, false, false, true, true]);
+
+        role.confirm(at(75));
+        assert_eq!([102, 150, 151].map(|millis| role.claim_check(at(millis))), [false, true, false]);
+    }
+
+    #[test]
     fn the_info_of_redis_and_of_valkey_is_read() {
         for (info, version, mode, is_replica) in [
             ("redis_version:6.2.6 redis_mode:standalone role:master", "6.2.6", "standalone", false),
@@ -167,7 +208,7 @@ mod tests {
             ("", "", "", false),
         ] {
             let found = Identity::of(&Value::BulkString(format!("# Server {info} ").replace(' ', "\r\n").into()));
-            assert_eq!((&*found.version, &*found.mode, found.is_replica), (version, mode, is_replica), "{info}");
+            assert_eq!((&*found.version, &*found.mode, found.is_replica()), (version, mode, is_replica), "{info}");
         }
     }
 }

@@ -15,19 +15,21 @@ use redis::{Arg, Cmd, Value};
 use super::connector::Connector;
 use super::connector::grants::Grants;
 use super::connector::session::Session;
+use super::sessions::Id;
 use super::target::Target;
 use crate::base::env::{Env, Executor};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::Mutex;
 use crate::record::{Micros, RequestId};
 use crate::store::builtin::redis::connection::data_loss::ServerRun;
+use crate::store::builtin::redis::connection::delete;
+use crate::store::builtin::redis::connection::fitness::Fitness;
 use crate::store::builtin::redis::connection::join::Replies;
 use crate::store::builtin::redis::connection::part::Part;
 use crate::store::builtin::redis::connection::role::{self, Identity, Role};
 use crate::store::builtin::redis::connection::socket::Submitted;
 use crate::store::builtin::redis::connection::transport::Transport;
 use crate::store::builtin::redis::connection::user_connection::{self, RedisConnection};
-use crate::store::builtin::redis::connection::{delete, fitness};
 use crate::store::builtin::redis::errors;
 use crate::store::builtin::redis::keys::Keys;
 use crate::store::builtin::redis::scripts::Script;
@@ -140,16 +142,33 @@ impl ServerConnection {
             return Ok(None);
         }
 
-        let answers = self.send(&[fitness::eviction_question()]).await.map_err(errors::no_reply_as_unavailable)?;
-        self.record_eviction(&answers[0]);
+        self.check_fitness().await.map_err(errors::no_reply_as_unavailable)?;
         Ok(self.0.grants.refusal())
     }
 
-    fn record_eviction(&self, memory_info: &Value) {
-        // An error such as `BUSY` must not lift a refusal.
-        if !matches!(memory_info, Value::ServerError(_)) {
-            self.0.grants.update_fitness(|known| known.eviction_policy = fitness::eviction_policy(memory_info));
+    /// Checks in the background whether the server is still fit, if that's due. No operation waits for the result, and
+    /// none fails with it.
+    pub(crate) fn check_fitness_if_due(&self, executor: Executor) {
+        if self.0.grants.claim_check(self.0.env.now()) {
+            let connection = self.clone();
+            executor.spawn(async move {
+                let Connector { env, config, .. } = &*connection.0;
+                // The application's connection may have no timeout of its own.
+                env.timeout(config.response_timeout, connection.check_fitness()).await;
+            });
         }
+    }
+
+    async fn check_fitness(&self) -> Result<()> {
+        let answers = self.send(&[Fitness::question()]).await?;
+        self.0.grants.record_check(&answers[0], self.0.env.now());
+        Ok(())
+    }
+
+    /// Identifies the current session, or the next one if it opens soon.
+    pub(crate) async fn session_id(&self) -> Result<Id> {
+        self.0.process.check_not_forked()?;
+        Ok(self.0.session().await?.id)
     }
 
     /// What the server says about itself, and whether it can push notifications.
@@ -252,7 +271,7 @@ impl ServerConnection {
 
     /// Sends commands that only a master may run.
     async fn write_on(&self, route: Route<'_>, commands: &[Cmd]) -> Result<Vec<Value>> {
-        if self.is_role_due(route) {
+        if self.claim_role_check(route) {
             Box::pin(self.write_and_check_role(route, commands)).await
         } else {
             self.send_on(route, commands).await
@@ -266,27 +285,23 @@ impl ServerConnection {
         }
     }
 
-    /// Whether the next write must be followed by a role check.
-    fn is_role_due(&self, route: Route<'_>) -> bool {
-        let role = *self.role(route).lock();
-        match role {
-            Role::Master { since, period } => self.0.env.now() - since >= period,
-            Role::Replica => true,
-            Role::Unchecked => false,
-        }
+    /// Whether the caller's write must be followed by a role check.
+    fn claim_role_check(&self, route: Route<'_>) -> bool {
+        self.role(route).lock().claim_check(self.0.env.now())
     }
 
-    /// Identifies the server, and records its role and whether it evicts keys.
+    /// Identifies the server, and records its role and fitness.
     async fn ask_role(&self, route: Route<'_>) -> Result<Identity> {
         let asked_at = self.0.env.now();
-        let questions = [route.identity_question(), Role::read_only_question(), fitness::eviction_question()];
+        let questions =
+            [route.identity_question(), Role::read_only_question(), Fitness::question(), Fitness::crdt_question()];
         let answers = self.send_on(route, &questions).await.map_err(errors::no_reply_as_unavailable)?;
 
         let identity = Identity::of(&answers[0]);
         let read_only_setting = &answers[1];
         *self.role(route).lock() = Role::new(&identity, read_only_setting, asked_at);
-        // The program's connection reconnects without telling us, so this is our only chance to check its server.
-        self.record_eviction(&answers[2]);
+        self.0.grants.record_check(&answers[2], asked_at);
+        self.0.grants.update_fitness(|fitness| fitness.record_crdt(&answers[3]));
         Ok(identity)
     }
 
@@ -296,7 +311,7 @@ impl ServerConnection {
         // Check first too, to avoid writing to a server that is still a replica.
         let was_replica = matches!(*self.role(route).lock(), Role::Replica);
         if was_replica {
-            let is_still_replica = self.ask_role(route).await?.is_replica;
+            let is_still_replica = self.ask_role(route).await?.is_replica();
             if is_still_replica {
                 self.end_session_to_replica(route);
                 // Send nothing, and fail each command with `READONLY` as a read-only replica would.
@@ -308,10 +323,8 @@ impl ServerConnection {
         let commands_and_question = [commands, &[route.identity_question()]].concat();
         let mut replies = self.send_on(route, &commands_and_question).await?;
         let identity = Identity::of(&replies.pop().unwrap_or_default());
-        if !identity.is_replica {
-            if let Role::Master { since, .. } = &mut *self.role(route).lock() {
-                *since = asked_at;
-            }
+        if !identity.is_replica() {
+            self.role(route).lock().confirm(asked_at);
             return Ok(replies);
         }
 
@@ -402,6 +415,7 @@ pub(crate) enum Joining {
 enum Sending {
     Joined(Submitted),
     Alone(Vec<Cmd>),
+    WithRoleCheck(Vec<Cmd>),
 }
 
 impl Ready<'_> {
@@ -455,8 +469,10 @@ impl Ready<'_> {
     pub(crate) fn write(&self, joining: Joining, part: Part) -> impl Future<Output = Result<Replies>> {
         let connection = self.connection;
         let session = &*self.session;
-        // If a role check is due, `write_on` sends the operation unbatched, followed by the check.
-        let sending = if joining == Joining::WithinSlot && !connection.is_role_due(Route::Session(session)) {
+        let route = Route::Session(session);
+        let sending = if connection.claim_role_check(route) {
+            Sending::WithRoleCheck(part.commands())
+        } else if joining == Joining::WithinSlot {
             Sending::Joined(session.socket.join(part))
         } else {
             Sending::Alone(part.commands())
@@ -468,8 +484,9 @@ impl Ready<'_> {
                     let replies = session.socket.receive(submitted).await;
                     connection.check_replies_and_end_stale_session(session, replies)?
                 }
-                Sending::Alone(commands) => {
-                    Box::pin(connection.write_on(Route::Session(session), &commands)).await?.into()
+                Sending::Alone(commands) => Box::pin(connection.write_on(route, &commands)).await?.into(),
+                Sending::WithRoleCheck(commands) => {
+                    Box::pin(connection.write_and_check_role(route, &commands)).await?.into()
                 }
             };
             session.remember_missing_right(&replies);

@@ -41,7 +41,7 @@ impl Target {
     /// learn of the change at different times.
     pub(super) fn check_role(&self, config: &Config, address: &Address, identity: &Identity) -> Result<()> {
         let may_be_replica = matches!(self, Self::Replica(_));
-        if may_be_replica || !identity.is_replica {
+        if may_be_replica || !identity.is_replica() {
             return Ok(());
         }
 

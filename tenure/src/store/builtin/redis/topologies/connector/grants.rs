@@ -5,28 +5,35 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::base::env::{Env, Moment};
+use redis::Value;
+
+use crate::base::env::{Env, Moment, NEVER};
 use crate::base::error::Error;
 use crate::base::sync::Mutex;
-use crate::store::builtin::redis::connection::fitness::Fitness;
+use crate::store::builtin::redis::connection::fitness::{AcceptedRisks, Fitness};
 
 const NOT_HELD_BACK: u64 = 0;
+/// How often a client that uses locks checks whether its server is still fit.
+const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
 pub(crate) struct Grants {
-    allows_eviction: bool,
+    accepted_risks: AcceptedRisks,
     fitness: Mutex<Fitness>,
     /// Whether `fitness` has a refusal.
     is_refused: AtomicBool,
+    /// The [`Moment`] from which a lock operation triggers another check of `fitness`.
+    next_check: AtomicU64,
     /// A [`Moment`], or [`NOT_HELD_BACK`].
     held_back_until: AtomicU64,
 }
 
 impl Grants {
-    pub(super) fn new(server: &str, allows_eviction: bool) -> Self {
+    pub(super) fn new(server: &str, accepted_risks: AcceptedRisks) -> Self {
         Self {
-            allows_eviction,
-            fitness: Mutex::new(Fitness { server: server.to_owned(), ..Fitness::default() }),
+            accepted_risks,
+            fitness: Mutex::new(Fitness::of(server)),
             is_refused: AtomicBool::new(false),
+            next_check: AtomicU64::new(NEVER.0),
             held_back_until: AtomicU64::new(NOT_HELD_BACK),
         }
     }
@@ -41,13 +48,35 @@ impl Grants {
     }
 
     pub(crate) fn refusal(&self) -> Option<Error> {
-        self.fitness.lock().refusal(self.allows_eviction)
+        self.fitness.lock().refusal(self.accepted_risks)
     }
 
     pub(crate) fn update_fitness(&self, change: impl FnOnce(&mut Fitness)) {
         let mut fitness = self.fitness.lock();
         change(&mut fitness);
-        self.is_refused.store(fitness.refusal(self.allows_eviction).is_some(), Ordering::Release);
+        self.is_refused.store(fitness.refusal(self.accepted_risks).is_some(), Ordering::Release);
+    }
+
+    /// Records the reply to [`Fitness::question`].
+    pub(crate) fn record_check(&self, info: &Value, now: Moment) {
+        self.update_fitness(|fitness| {
+            fitness.record(info);
+            self.schedule_check(fitness, now);
+        });
+    }
+
+    /// Schedules the check after the one that has just found `fitness`.
+    pub(super) fn schedule_check(&self, fitness: &Fitness, now: Moment) {
+        // Each denied command would show up in the server's `ACL LOG`.
+        let Moment(next) = if fitness.is_question_rejected { NEVER } else { now + CHECK_INTERVAL };
+        self.next_check.store(next, Ordering::Relaxed);
+    }
+
+    /// Returns `true` to just one caller when a check is due.
+    pub(crate) fn claim_check(&self, now: Moment) -> bool {
+        let Moment(next) = now + CHECK_INTERVAL;
+        let claim = |due| (now >= Moment(due)).then_some(next);
+        self.next_check.try_update(Ordering::Relaxed, Ordering::Relaxed, claim).is_ok()
     }
 
     pub(super) fn hold_back_until(&self, Moment(until): Moment) {

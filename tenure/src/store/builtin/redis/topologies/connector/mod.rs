@@ -1,7 +1,8 @@
 //! Keeps a session open to one server, by feeding each event to `sessions.rs` and acting on its decisions.
 //!
 //! `attempt.rs` opens a session (`session.rs`), and `subscription.rs` subscribes it to the store's notifications.
-//! `grants.rs` keeps what the sessions have shown about the server's grants.
+//! `grants.rs` keeps what the sessions have shown about the server's grants, and `outage.rs` how long it has been
+//! unreachable.
 //!
 //! A command waits for the first session for as long as connecting may take, and for later sessions for up to
 //! [`CONNECT_WAIT`].
@@ -16,6 +17,7 @@ use tokio::task::JoinHandle;
 
 use self::attempt::SessionAttempt;
 use self::grants::Grants;
+use self::outage::Outage;
 use self::session::Session;
 use super::sessions::{Action, Id, Sessions};
 use super::target::Target;
@@ -39,6 +41,7 @@ use crate::store::shared::{Hub, Incarnation};
 
 mod attempt;
 pub(super) mod grants;
+mod outage;
 pub(super) mod session;
 mod subscription;
 
@@ -84,6 +87,7 @@ struct State {
     /// The run of the server's process that the last session reached.
     run: ServerRun,
     has_had_session: bool,
+    outage: Outage,
     /// Why there is no session.
     error: Error,
     /// The number of connection attempts that have succeeded or failed.
@@ -120,6 +124,7 @@ impl Connector {
             timer: None,
             run: ServerRun::default(),
             has_had_session: false,
+            outage: Outage::default(),
             error: errors::unavailable(&config, "not connected yet"),
             finished_attempts: 0,
             is_deposed: false,
@@ -128,7 +133,7 @@ impl Connector {
         Self {
             env,
             process: Process::current(),
-            grants: Grants::new(&config.server, config.allows_eviction),
+            grants: Grants::new(&config.server, config.accepted_risks),
             config,
             target: Arc::new(target),
             user_connection: None,
@@ -339,6 +344,7 @@ impl Connector {
     fn record_failed_attempt(self: &Arc<Self>, id: Id, error: Error) {
         self.update(|state, now| {
             state.error = error;
+            state.outage.record_failure(now);
             state.finished_attempts += 1;
             state.sessions.failed(id, &self.env, now);
         });
@@ -357,14 +363,15 @@ impl Connector {
             let is_present = state.sessions.present() == Some(id);
             if is_present {
                 // Without `INFO`, all runs look the same. Assuming a failover then would cost a slow server its holds.
-                if session.identity.is_replica || !session.run.is_same_as(&state.run) {
+                if session.identity.is_replica() || !session.run.is_same_as(&state.run) {
                     state.sessions.master_has_changed();
                 }
                 let may_be_other_run = session.run.id().is_empty() || !session.run.is_same_as(&state.run);
                 may_have_lost_holds = state.has_had_session && may_be_other_run;
                 state.has_had_session = true;
                 // No command can use the session before this update ends, so no grant slips through.
-                self.update_grants(&session, &state.run, now);
+                let outage = state.outage.end(now);
+                self.update_grants(&session, &state.run, outage, now);
                 state.run = session.run.clone().with_failover_since(&state.run);
                 // A restart or a failover since the last session may have lost writes.
                 self.kept_since.fetch_max(state.run.kept_since(), Ordering::AcqRel);
@@ -398,7 +405,7 @@ impl Connector {
     }
 
     /// Records what a new session says about the server's grants. `before` is the run that the last session reached.
-    fn update_grants(&self, session: &Session, before: &ServerRun, now: Moment) {
+    fn update_grants(&self, session: &Session, before: &ServerRun, outage: Duration, now: Moment) {
         let is_same_run = session.run.is_same_as(before);
         let is_same_address = self.grants.server() == session.fitness.server;
         self.grants.update_fitness(|fitness| {
@@ -406,12 +413,13 @@ impl Connector {
             let known = fitness.unsupported.filter(|_| is_same_run);
             *fitness = Fitness { unsupported: session.fitness.unsupported.or(known), ..session.fitness.clone() };
         });
+        self.grants.schedule_check(&session.fitness, now);
 
         if !is_same_run {
             // If the Sentinels name another address, that is a failover and not a restart.
             let unknown = ServerRun::default();
             let at_this_address = if is_same_address { before } else { &unknown };
-            let wait = session.run.hold_back(at_this_address, session.is_local);
+            let wait = session.run.hold_back(at_this_address, session.is_local, outage);
             if !wait.is_zero() {
                 self.grants.hold_back_until(now + wait);
             }

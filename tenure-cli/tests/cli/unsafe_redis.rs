@@ -1,6 +1,8 @@
-//! A Redis that can evict locks.
+//! A Redis that can evict locks, is one of several masters, or has just restarted.
 
 use std::process::{Command, Output, Stdio};
+
+use testkit::{Handling, RedisProxy};
 
 use crate::support::{Running, code, eventually, tenure, text};
 
@@ -70,4 +72,29 @@ fn a_repeated_release_succeeds_and_that_of_a_lost_lease_reports_the_loss() {
         let output = ended(tenure(&server.url(), &["release"]).env("TENURE_TICKET", ticket.trim()));
         assert_eq!(code(output.status), expected, "{output:?}");
     }
+}
+
+#[test]
+fn the_variable_allows_an_active_active_server_unless_the_url_refuses_it() {
+    let server = testkit::Redis::start();
+    let proxy = RedisProxy::to(server.port());
+    proxy.handle(|words| if words == ["INFO"] { Handling::Answer("role:active-replica") } else { Handling::Forward });
+    for (options, value, expected) in
+        [("", "allow", 0), ("", "", 64), ("", "yes", 64), ("?active_active=refuse", "allow", 64)]
+    {
+        let mut command = tenure(&format!("{}{options}", proxy.url()), &["run", "a", "--", "true"]);
+        let output = ended(command.env("TENURE_ACTIVE_ACTIVE", value));
+        assert_eq!(code(output.status), expected, "{options} {value}: {output:?}");
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_candidate_whose_grant_is_held_back_is_not_led_by_itself() {
+    let server = testkit::Redis::start_with(&["--bind", "127.0.0.1", "127.0.0.2"]);
+    let url = server.url().replace("127.0.0.1", "127.0.0.2");
+    // The program ends its own `tenure`.
+    let output = ended(&mut tenure(&url, &["lead", "x", "--", "sh", "-c", "kill ${TENURE_OWNER##*:}; exec sleep 60"]));
+    let said = text(&output.stderr);
+    assert!(said.contains("leading x") && !said.contains("standing by"), "{said}");
 }
