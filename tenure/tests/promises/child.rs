@@ -111,6 +111,7 @@ fn forking(url: &str, [held, wanted, own]: [&str; 3]) -> Result<()> {
         let client = open(&url.replace("locks.db", "of-the-child.db"))?;
         let guard = block_on(client.lock(own))?;
         wait_for_renewals(&guard);
+        assert_eq!(block_on(client.info(own))?.holders[0].pid, Some(std::process::id()));
         let id = guard.id();
         block_on(guard.release())?;
         let wrapped = client_of(Arc::new(Reopened { inherited: idle_store, own: client.store().clone() }))?;
