@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, TransactionBehavior, params};
 use tenure::internals::{
-    Env, SqliteOpenFile, SqliteOptions, spawn_thread, sqlite_create, sqlite_explain, sqlite_options,
+    Env, SqliteFiles, SqliteOpenFile, SqliteOptions, spawn_thread, sqlite_create, sqlite_explain, sqlite_options,
 };
 use tenure::{Error, ErrorKind, Result};
 use tokio::sync::oneshot;
@@ -44,7 +44,7 @@ pub struct SqliteJournal {
     env: Env,
 }
 
-type Job = Box<dyn FnOnce(&mut Connection) + Send>;
+type Job = Box<dyn FnOnce(&mut Database) + Send>;
 
 impl SqliteJournal {
     /// Opens the journal at `sqlite:path`, by default creating the file if it doesn't exist.
@@ -70,7 +70,7 @@ impl SqliteJournal {
                 let _ = send_opened.send(Ok(()));
                 // The loop ends when the last clone of the journal is dropped.
                 for job in job_queue {
-                    job(&mut database.connection);
+                    job(&mut database);
                 }
             }
             Err(error) => {
@@ -95,16 +95,17 @@ impl SqliteJournal {
         work: impl FnOnce(&mut Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T> {
         let (send_answer, answer) = oneshot::channel();
-        let job: Job = Box::new(move |connection| {
-            let _ = send_answer.send(work(connection));
+        let path = self.path.clone();
+        let env = self.env.clone();
+        let job: Job = Box::new(move |database| {
+            let _ = send_answer.send(database.run(&path, &env, work));
         });
 
         // If the send fails, the job has certainly not run.
         self.jobs.send(job).map_err(|_| thread_ended_error(&self.path, ErrorKind::Unavailable))?;
         // If the thread ends after the send, the job may have run. `NoReply` tells the caller that the outcome is
         // unknown.
-        let result = answer.await.map_err(|_| thread_ended_error(&self.path, ErrorKind::NoReply))?;
-        result.map_err(|error| sqlite_explain(&self.path, error))
+        answer.await.map_err(|_| thread_ended_error(&self.path, ErrorKind::NoReply))?
     }
 
     async fn query(&self, sql: &'static str, params: impl Params + Send + 'static) -> Result<Vec<Entry>> {
@@ -118,6 +119,7 @@ impl SqliteJournal {
 
 struct Database {
     connection: Connection,
+    files: SqliteFiles,
     /// Registers the file as open in this process, so that a forked child refuses to open it: SQLite's file locks would
     /// not work there. It has to outlive the connection, so it is the last field.
     _fork_guard: SqliteOpenFile,
@@ -130,7 +132,22 @@ impl Database {
         }
         let fork_guard = SqliteOpenFile::new(path)?;
         let connection = open_connection(path, busy_timeout)?;
-        Ok(Self { connection, _fork_guard: fork_guard })
+        Ok(Self { connection, files: SqliteFiles::share_and_remember(path), _fork_guard: fork_guard })
+    }
+
+    /// Fails if the file has been deleted or replaced, because no other process would see our writes.
+    fn run<T>(
+        &mut self,
+        path: &Path,
+        env: &Env,
+        work: impl FnOnce(&mut Connection) -> rusqlite::Result<T>,
+    ) -> Result<T> {
+        self.files.check_and_touch(env.wall())?;
+        let value = work(&mut self.connection).map_err(|error| sqlite_explain(path, error))?;
+        // If the file went missing in between, it's unknown whether the work has reached it.
+        let outcome_is_unknown = |error: Error| Error::with_source(ErrorKind::NoReply, error.to_string(), error);
+        self.files.check_and_touch(env.wall()).map_err(outcome_is_unknown)?;
+        Ok(value)
     }
 }
 

@@ -100,6 +100,59 @@ async fn redis_is_durable_only_if_it_syncs_before_it_replies() {
     }
 }
 
+/// Retries through the end of the old connection, and returns the first lasting result of a write.
+async fn write_after_reconnecting(journal: &dyn Journal) -> tenure::Result<()> {
+    loop {
+        match journal.write("a", None, b"decision", Keep::Forever).await {
+            Err(error) if error.is_transient() => {}
+            result => return result.map(drop),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_redis_that_comes_back_without_its_durable_settings_gets_no_write() {
+    let mut server = testkit::Redis::start();
+    let make_durable = |server: &testkit::Redis| {
+        server.command(&["CONFIG", "SET", "appendfsync", "always"]);
+        server.command(&["CONFIG", "SET", "appendonly", "yes"]);
+    };
+    make_durable(&server);
+    let journal = open_journal(&testkit::patient(&server.url())).await.unwrap();
+    journal.require_durable().await.unwrap();
+
+    server.kill();
+    server.restart();
+    let error = write_after_reconnecting(&*journal).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Unsupported && error.to_string().contains("appendonly yes"), "{error}");
+    make_durable(&server);
+    write_after_reconnecting(&*journal).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_postgres_without_fsync_gets_no_write_after_a_failover() {
+    let (durable, careless) = (testkit::Postgres::start(), testkit::Postgres::start_fast());
+    careless.psql(&format!("ALTER USER postgres PASSWORD '{}'", durable.password()));
+    let link = testkit::Link::to(durable.port());
+    let journal = open_journal(&testkit::patient(&durable.url_through(link.port()))).await.unwrap();
+    journal.require_durable().await.unwrap();
+
+    link.move_to(careless.port());
+    link.close_present();
+    let error = write_after_reconnecting(&*journal).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Unsupported && error.to_string().contains("fsync"), "{error}");
+}
+
+#[tokio::test]
+async fn a_sqlite_journal_acknowledges_no_write_once_its_file_is_gone() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("journal.db");
+    let journal = open_journal(&format!("sqlite:{}", path.display())).await.unwrap();
+    std::fs::remove_file(path).unwrap();
+    let error = journal.write("a", None, b"decision", Keep::Forever).await.unwrap_err();
+    assert!(error.to_string().contains("removed or replaced"), "{error}");
+}
+
 #[tokio::test]
 async fn acknowledged_writes_survive_a_crash_of_a_durable_redis() {
     let mut server = testkit::Redis::start_durable();

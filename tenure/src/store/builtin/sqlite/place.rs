@@ -128,7 +128,8 @@ fn is_mount_point(_: &Path) -> bool {
 
 /// The database, log and shared memory files that this process has open.
 #[derive(Debug, Default)]
-pub(super) struct Files {
+#[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
+pub struct Files {
     database: Opened,
     log: Opened,
     shared_memory: Opened,
@@ -168,10 +169,11 @@ impl Opened {
     }
 }
 
+#[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
 impl Files {
     /// Gives the side files the database's group, and records which file each of the three paths refers to. Call this
     /// once SQLite has opened all of them.
-    pub(super) fn share_and_remember(path: &Path) -> Self {
+    pub fn share_and_remember(path: &Path) -> Self {
         let SideFiles { log, shared_memory } = SideFiles::of(path);
         // SQLite creates the side files with the database's mode, but with this user's own group. If the database is
         // shared with another group, that group's other members wouldn't be able to open them.
@@ -195,7 +197,7 @@ impl Files {
     ///
     /// SQLite may write only to the log for hours, during which a cleanup job could delete the other two files as
     /// stale. So this also touches any file that looks old. `wall` is the current time.
-    pub(super) fn check_and_touch(&self, wall: Micros) -> Result<()> {
+    pub fn check_and_touch(&self, wall: Micros) -> Result<()> {
         let now_in_seconds = (wall / 1_000_000) as i64;
         for opened in [&self.database, &self.log, &self.shared_memory] {
             let found = opened.path.metadata().ok();
@@ -221,7 +223,7 @@ fn touch(path: &Path) {
 
 fn replaced_in_use(path: &Path) -> Error {
     let message = format!(
-        "{} was removed or replaced while it was in use, so its locks are lost. Stop all processes that use it, and start them \
+        "{} was removed or replaced while it was in use, so its data is lost. Stop all processes that use it, and start them \
          again",
         path.display()
     );
