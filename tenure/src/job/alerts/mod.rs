@@ -36,7 +36,7 @@ use self::changes::{Changes, Claimed};
 use self::marks::{Claim, Marks, PAUSE_AFTER_ERROR, Reporter, TryEnd, WAIT_FOR_LATE_END, random_delay};
 use self::recipient::{Delivery, Recipient};
 use self::unrecorded::{Unrecorded, Waiting};
-use super::stored::companion::{Companion, Part, ReadFor, unless_its_server_is_down};
+use super::stored::companion::{Part, ReadFor, unless_its_server_is_down};
 use super::stored::gaps::Gaps;
 use super::stored::history::{History, read_failure};
 use super::stored::info::{RunInfo, RunResult, observe};

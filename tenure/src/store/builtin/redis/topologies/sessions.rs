@@ -34,7 +34,7 @@ const MIN_HEALTHY_LIFE: Duration = Duration::from_secs(1);
 
 /// Identifies a connection attempt, and then its session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Id(u64);
+pub(crate) struct Id(u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
