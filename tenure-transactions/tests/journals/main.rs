@@ -103,7 +103,7 @@ async fn redis_is_durable_only_if_it_syncs_before_it_replies() {
 /// Retries through the end of the old connection, and returns the first lasting result of a write.
 async fn write_after_reconnecting(journal: &dyn Journal) -> tenure::Result<()> {
     loop {
-        match journal.write("a", None, b"decision", Keep::Forever).await {
+        match journal.write("a", None, b"decision", Keep::UntilForgotten).await {
             Err(error) if error.is_transient() => {}
             result => return result.map(drop),
         }
@@ -149,7 +149,7 @@ async fn a_sqlite_journal_acknowledges_no_write_once_its_file_is_gone() {
     let path = folder.path().join("journal.db");
     let journal = open_journal(&format!("sqlite:{}", path.display())).await.unwrap();
     std::fs::remove_file(path).unwrap();
-    let error = journal.write("a", None, b"decision", Keep::Forever).await.unwrap_err();
+    let error = journal.write("a", None, b"decision", Keep::UntilForgotten).await.unwrap_err();
     assert!(error.to_string().contains("removed or replaced"), "{error}");
 }
 
