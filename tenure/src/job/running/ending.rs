@@ -2,7 +2,8 @@
 //!
 //! The work may block the job's task and poll its [`Run`](super::run::Run), so neither may depend on that task.
 
-use std::future::pending;
+use std::future::{pending, poll_fn};
+use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
@@ -11,6 +12,7 @@ use tokio::task::JoinHandle;
 
 use super::listener::{Heard, StopListener, StopOrder};
 use crate::base::env::{Env, NEVER};
+use crate::base::sync::Mutex;
 use crate::client::client::Client;
 
 /// The task that listens for a stop during one attempt. Dropping this ends the task.
@@ -79,19 +81,26 @@ async fn listen_until_grace_is_over(env: &Env, mut listener: StopListener, sende
 pub(super) struct Shutdown {
     client: Client,
     requested: Shared<BoxFuture<'static, ()>>,
+    /// Held while `requested` is polled. It would report `Pending` to a second thread, even if it's about to complete.
+    polling: Arc<Mutex<()>>,
 }
 
 impl Shutdown {
     pub(super) fn new(client: &Client, requested: BoxFuture<'static, ()>) -> Self {
-        Self { client: client.clone(), requested: requested.shared() }
+        Self { client: client.clone(), requested: requested.shared(), polling: Arc::default() }
     }
 
     pub(super) fn is_requested(&self) -> bool {
-        self.requested.clone().now_or_never().is_some()
+        self.until_requested().now_or_never().is_some()
     }
 
     pub(super) async fn until_requested(&self) {
-        self.requested.clone().await;
+        let mut requested = self.requested.clone();
+        poll_fn(|context| {
+            let _only_poller = self.polling.lock();
+            requested.poll_unpin(context)
+        })
+        .await;
     }
 
     /// Like [`is_requested`](Self::is_requested), but closing the client counts too.
@@ -105,5 +114,30 @@ impl Shutdown {
             () = self.until_requested() => {}
             () = self.client.core.closed() => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::thread;
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_is_seen_while_another_thread_is_noticing_it() {
+        let client = crate::open("memory:").await.unwrap();
+        let (is_polled, was_polled) = mpsc::channel();
+        let slow_to_poll = async move {
+            is_polled.send(()).unwrap();
+            thread::sleep(Duration::from_millis(100));
+        };
+        let shutdown = Shutdown::new(&client, slow_to_poll.boxed());
+        thread::scope(|scope| {
+            scope.spawn(|| shutdown.is_requested());
+            was_polled.recv().unwrap();
+            assert!(shutdown.is_requested());
+        });
     }
 }
