@@ -162,6 +162,17 @@ pub(in crate::job) struct Entry {
 /// An [`Entry`] used as a cause. Its `first` and `last` are arbitrary times, not necessarily slots.
 type Cause = Entry;
 
+/// Drops whole sentences from the end first. Eliding the middle would cut a message's main remedy, and keep its last
+/// resort without the warning that goes with it.
+fn shorten_detail(mut detail: &str) -> String {
+    while detail.chars().count() > MAX_TEXT
+        && let Some((earlier_sentences, _)) = detail.rsplit_once(". ")
+    {
+        detail = earlier_sentences;
+    }
+    shorten(detail, MAX_TEXT)
+}
+
 impl Entry {
     /// A cause that covers all slots in `time`.
     pub(in crate::job) fn cause(time: Range<Micros>, reason: GapReason, detail: Option<&str>) -> Self {
@@ -170,7 +181,7 @@ impl Entry {
             last: time.end.saturating_sub(1),
             slots: None,
             reason: reason.as_str().to_owned(),
-            detail: detail.map(|detail| shorten(detail, MAX_TEXT)),
+            detail: detail.map(shorten_detail),
         }
     }
 
@@ -383,6 +394,17 @@ impl Gaps {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_detail_loses_its_last_resort_before_its_remedy() {
+        let remedy = "Redis evicts keys. Set maxmemory-policy noeviction";
+        let detail = format!("{remedy}. To accept the risk{}, add eviction=allow", " of this".repeat(20));
+        assert_eq!(Entry::cause(0..1, GapReason::StoreFailed, Some(&detail)).detail.unwrap(), remedy);
+
+        let one_sentence = format!("{}: the root cause", "context ".repeat(30));
+        let kept = Entry::cause(0..1, GapReason::StoreFailed, Some(&one_sentence)).detail.unwrap();
+        assert!(kept.chars().count() == MAX_TEXT && kept.ends_with("the root cause"), "{kept}");
+    }
 
     #[test]
     fn each_reason_keeps_its_stored_name() {
