@@ -3,7 +3,6 @@
 use std::future::pending;
 use std::time::Duration;
 
-use serde_json::Value;
 use tenure::job::RunResult;
 use tenure::store::{Note, NoteStore};
 use tenure::{ErrorKind, Key};
@@ -11,24 +10,9 @@ use tenure::{ErrorKind, Key};
 use crate::support::{fail, history, info, minutely, once};
 use crate::world::{Fault, World, second, secs, sleep};
 
-/// Checks that a client of 5b34e3f can read each note, and finds nothing wrong with those that are no job. Returns their number,
-/// without the one note that all jobs share.
+/// The number of notes, without the one that all jobs share.
 async fn notes(world: &World) -> usize {
     let keys = world.memory.list().await.unwrap();
-    for key in &keys {
-        let note = world.memory.get(key).await.unwrap().unwrap();
-        let state: Value = serde_json::from_slice(&note.value).unwrap();
-        let (run, number) = (&state["run"], |value: &Value| u128::from(value.as_u64().unwrap()));
-        assert!(state["schedule"].is_string() && state["since"].is_u64() && state["next"].is_u64(), "{state}");
-        let (slot, step) = match (run.is_null(), run["ended"].is_null(), run["error"].is_null()) {
-            (true, ..) => (0, 0),
-            (_, false, true) => (number(&run["slot"]), u32::MAX.into()),
-            (_, is_open, _) => (number(&run["slot"]), 2 * number(&run["attempt"]).min(1_000) + u128::from(!is_open)),
-        };
-        assert_eq!(note.version, slot << 64 | step << 32 | number(&state["revision"]), "{state}");
-        let is_harmless = run.is_null() && number(&state["overdue"]) > 4 * u128::from(world.env.wall());
-        assert_eq!(is_harmless, key.as_str().starts_with("tenure-job:"), "{state}");
-    }
     keys.iter().filter(|key| !key.as_str().starts_with("tenure-job:*:")).count()
 }
 

@@ -79,7 +79,11 @@ async fn the_first_request_keeps_the_lock_while_it_waits_even_with_a_short_ttl()
 
 #[tokio::test(start_paused = true)]
 async fn a_shorter_timeout_says_why_and_gives_the_lock_back() {
-    let ([client, _], store) = just_started();
+    let ([with_fallback, _], store) = just_started();
+    assert!(with_fallback.lock("a").timeout(ms(500)).await.unwrap().is_degraded());
+
+    let just_started = Arc::new(JustStarted { store: store.clone(), at: Instant::now() });
+    let client = Client::builder(just_started).env(Env::simulated(8)).build().unwrap();
     let error = client.lock("a").timeout(ms(500)).await.unwrap_err();
     assert!(error.is_timeout() && error.to_string().contains("has just started"), "{error}");
     run_ready().await;
