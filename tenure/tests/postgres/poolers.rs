@@ -107,6 +107,23 @@ async fn a_journal_has_its_settings_but_leaves_none_in_the_session_of_a_pooler()
     assert_eq!(neighbour.query_typed_one(question, &[]).await.unwrap().get::<_, &str>(0), "0");
 }
 
+/// Pgpool-II announces the process ID of one server's backend, and chooses a server for each statement.
+#[tokio::test]
+#[ignore = "ci"]
+async fn a_journal_has_its_settings_behind_pgpool() {
+    let primary = server();
+    let mut standby = testkit::Postgres::start();
+    standby.follow(&primary);
+    let pgpool = testkit::Pgpool::start(&primary, &standby, "");
+    primary.psql("CREATE TABLE seen (timeout text)");
+
+    let journal = within(PostgresServer::connect(&patient(pgpool.url()))).await.unwrap();
+    for _ in 0..3 {
+        let statement = "INSERT INTO seen SELECT current_setting('lock_timeout') RETURNING timeout";
+        assert_eq!(within(journal.write(statement, &[])).await.unwrap()[0].get::<_, &str>(0), "3s");
+    }
+}
+
 /// Postgres imitates Supavisor here, by echoing the name.
 #[tokio::test]
 async fn supavisor_counts_as_a_pooler_without_a_pipelined_question() {

@@ -19,6 +19,7 @@ use futures_util::FutureExt;
 use futures_util::future::join;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
+use tokio_postgres::SimpleQueryMessage;
 
 use self::state::{Action, Condition, ConnectionId, Limits, Refusal, State, Ticket};
 pub(crate) use self::state::{ROW_WAIT, SUSPECT_AFTER, StatementClass};
@@ -543,7 +544,7 @@ async fn open(connector: Arc<Connector>, settings: String, may_have_left_backend
     session.notifications.close();
     // The pool takes over the socket's task in order to watch and abort it.
     let task = session.task.take().expect("this runs on tenure's thread, so the task has started");
-    let opened = Opened { session, socket: SocketTask { task } };
+    let mut opened = Opened { session, socket: SocketTask { task } };
     let needs_check = may_have_left_backend.load(Relaxed);
     let settings = if settings.is_empty() { None } else { opened.session.pooler_check.only_on_own_backend(&settings) };
     if settings.is_none() && !needs_check {
@@ -558,7 +559,9 @@ async fn open(connector: Arc<Connector>, settings: String, may_have_left_backend
             may_have_left_backend.store(false, Relaxed);
         }
         if let Some(settings) = settings {
-            client.batch_execute(&settings).await.map_err(|error| explain(&location, error))?;
+            let reply = client.simple_query(&settings).await.map_err(|error| explain(&location, error))?;
+            // Pgpool-II can pass the check for a pooler on one of its servers, and run this on another.
+            opened.session.has_settings = reply.iter().any(|message| matches!(message, SimpleQueryMessage::Row(_)));
         }
         Ok(opened)
     };
