@@ -64,7 +64,8 @@ fn check_notifications(client: &tenure::Client, findings: &mut Findings) {
         let fix = [
             "behind a pooler, add ?listen_url=URL to the store's URL, where URL is a direct connection, \
              percent-encoded",
-            "if you have a listen_url, check its user and password: it does not inherit them from the store's URL",
+            "if you have a listen_url, run `tenure doctor` on it: it does not inherit the user, password or sslmode of \
+             the store's URL",
             "otherwise, find out what is slowing down the server or the network",
         ];
         findings.note("notifications", "they do not arrive", why, &fix);

@@ -68,7 +68,7 @@ impl Tls {
                 let which = if self.cert.is_none() { "a" } else { "another" };
                 Some(format!(
                     "refused TLS: it requires {which} client certificate ({options}), supports only old ciphers, or \
-                     has a P-521 or RSA-PSS key. Its key must be RSA, P-256 or P-384"
+                     has a P-521 or RSA-PSS key. Its key must be RSA, Ed25519, P-256 or P-384"
                 ))
             }
             Alert::CertificateRequired
@@ -86,7 +86,7 @@ impl Tls {
     }
 }
 
-/// Whether a handshake failed because rustls lacks an algorithm that the server needs.
+/// Whether a handshake failed because the server needs an algorithm or a feature that rustls lacks.
 pub(crate) fn lacks_algorithm(error: &(dyn std::error::Error + 'static)) -> bool {
     use CertificateError as Why;
     matches!(
@@ -95,6 +95,8 @@ pub(crate) fn lacks_algorithm(error: &(dyn std::error::Error + 'static)) -> bool
             rustls::Error::AlertReceived(AlertDescription::HandshakeFailure | AlertDescription::InsufficientSecurity)
                 | rustls::Error::PeerIncompatible(_)
                 | rustls::Error::PeerMisbehaved(_)
+                // For example, a certificate that is larger than rustls allows.
+                | rustls::Error::InvalidMessage(_)
                 | rustls::Error::InvalidCertificate(
                     // rustls reports an RSA key of an unsupported size as a bad signature.
                     Why::BadSignature
