@@ -392,7 +392,7 @@ mod tests {
                 "redis://:hunter,2@db1:7000/3?prefix=a&response_timeout=1s",
                 "redis://db1:7000/3?prefix=a&response_timeout=1s",
             ),
-            ("rediss://al%40ice:hunter2@db1", "rediss://al%40ice@db1"),
+            ("rediss://al%40ice:hunter2@db1", "rediss://al%40ice:@db1"),
             ("redis+unix:///run/r?user=bob&password=hunter2&db=1", "redis+unix:///run/r?user=bob&db=1"),
             ("redis+unix:///run/r?p%61ssword=hunter2", "redis+unix:///run/r"),
             ("redis-sentinel://:hunter2@a,b:7000/main?sentinel_password=hunter2", "redis-sentinel://a,b:7000/main"),
@@ -401,7 +401,7 @@ mod tests {
                 "postgres://al@db1/shop?listen_url=postgres%3A%2F%2F%3Ahunter2%40db1",
                 "postgres://al@db1/shop?listen_url=postgres%3A%2F%2Fdb1",
             ),
-            ("redlock://a:hunter2@b,c:7000", "redlock://a@b,c:7000"),
+            ("redlock://a:hunter2@b,c:7000", "redlock://a:@b,c:7000"),
             ("etcd://al:hunter2@a,b:7000?prefix=app", "etcd://al@a,b:7000?prefix=app"),
             ("sqlite:/x@y/pass?create=true", "sqlite:/x@y/pass?create=true"),
         ] {

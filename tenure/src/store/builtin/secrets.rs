@@ -37,16 +37,20 @@ fn location_without_secrets(url: &Url<'_>) -> String {
         };
     };
 
-    match url.written_user() {
-        Some(user) if !user_may_be_password(url) => format!("//{user}@{hosts}{}", url.path),
-        _ => format!("//{hosts}{}", url.path),
-    }
+    let Some(user) = url.written_user().filter(|_| !user_may_be_password(url)) else {
+        return format!("//{hosts}{}", url.path);
+    };
+    // Without the colon, a process that opens this URL would take the user for a password.
+    let keeps_password = url.options.not_taken.iter().any(|pair| pair.name == "password_file");
+    let colon = if url.scheme.family.dialect.user_may_be_password && !keeps_password { ":" } else { "" };
+    format!("//{user}{colon}@{hosts}{}", url.path)
 }
 
 /// Whether a store's URL contains a password, or might because it can't be parsed.
 pub fn has_secrets(url: &str) -> bool {
     let Ok(url) = parse_url(url) else { return true };
-    let login_has_password = url.login.is_some_and(|login| login.contains(':'));
+    let login_has_password =
+        url.login.and_then(|login| login.split_once(':')).is_some_and(|(_, rest)| !rest.is_empty());
     let is_secret_option = |option: &Pair<'_>| option.is_secret() || has_nested_secrets(option);
     login_has_password || user_may_be_password(&url) || url.options.not_taken.iter().any(is_secret_option)
 }
@@ -116,7 +120,8 @@ fn needs_root_file(url: &Url<'_>) -> bool {
 /// Whether the URL is `scheme://word@host`, and that word may be a password instead of a user.
 fn user_may_be_password(url: &Url<'_>) -> bool {
     let login_is_one_word = url.login.is_some_and(|login| !login.is_empty() && !login.contains(':'));
-    let has_password_option = url.options.not_taken.iter().any(|pair| pair.name.starts_with("password"));
+    let has_password_option =
+        url.options.not_taken.iter().any(|pair| pair.name.starts_with("password") && !pair.value.is_empty());
     url.scheme.family.dialect.user_may_be_password && login_is_one_word && !has_password_option
 }
 
@@ -152,6 +157,20 @@ mod tests {
         for url in ["sqlite://al:s3cret@db/shop", "sqlite://al:s3cret?x@db", "ring:?node=sqlite://al:s3cret@db"] {
             let error = Lazy::new(url).unwrap_err();
             assert!(!format!("{error:?}").contains("s3cret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_redis_user_is_still_a_user_without_its_password() {
+        for (url, redacted, is_secret) in [
+            ("redis://al:@db", "redis://al:@db", false),
+            ("redis://al:s3cret@db", "redis://al:@db", true),
+            ("redis://al@db?password=s3cret", "redis://al:@db", true),
+            ("redis://al@db?password_file=/run/pw", "redis://al@db?password_file=/run/pw", false),
+            ("redis://s3cret@db?password=", "redis://db", true),
+            ("postgres://al:s3cret@db", "postgres://al@db", true),
+        ] {
+            assert_eq!((&*without_secrets(url), has_secrets(url)), (redacted, is_secret), "{url}");
         }
     }
 

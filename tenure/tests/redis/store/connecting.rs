@@ -63,7 +63,7 @@ async fn a_single_word_before_the_at_sign_is_a_password_that_never_reaches_the_a
     connect(&at("hunter1@", "")).await;
     server.command(&["CONFIG", "SET", "requirepass", "hunter2"]);
 
-    for options in ["", "?protocol=2"] {
+    for options in ["", "?protocol=2", "?password="] {
         connect(&at("hunter2@", options)).await;
         connect(&at("guest:@", options)).await;
         let error = refusal(&at("hunter3@", options)).await;
