@@ -78,7 +78,9 @@ fn a_repeated_release_succeeds_and_that_of_a_lost_lease_reports_the_loss() {
 fn the_variable_allows_an_active_active_server_unless_the_url_refuses_it() {
     let server = testkit::Redis::start();
     let proxy = RedisProxy::to(server.port());
-    proxy.handle(|words| if words == ["INFO"] { Handling::Answer("role:active-replica") } else { Handling::Forward });
+    proxy.handle(|words| {
+        if words == ["INFO", "replication"] { Handling::Answer("role:active-replica") } else { Handling::Forward }
+    });
     for (options, value, expected) in
         [("", "allow", 0), ("", "", 64), ("", "yes", 64), ("?active_active=refuse", "allow", 64)]
     {

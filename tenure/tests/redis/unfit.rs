@@ -66,6 +66,13 @@ async fn an_evicting_server_is_refused_until_it_is_fixed_and_that_is_no_outage()
 }
 
 #[tokio::test]
+async fn a_user_who_may_only_read_some_sections_of_info_refuses_an_evicting_server() {
+    let server = testkit::Redis::start_with(&CACHE);
+    server.command(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "&*", "+@all", "-info", "+info|memory"]);
+    assert_refuses(&open(&server.url().replace("//", "//app:pw@")).await, "a", "volatile-lru").await;
+}
+
+#[tokio::test]
 async fn eviction_can_be_allowed_and_a_refusing_client_still_renews_releases_and_reads() {
     let server = testkit::Redis::start_with(&CACHE);
     let by_builder = Redis::over(own_connection(&server.url()).await).allow_eviction().open().await.unwrap();
@@ -250,12 +257,10 @@ async fn a_32_bit_server_and_dragonfly_are_refused_even_if_eviction_is_allowed()
 #[tokio::test]
 async fn an_active_active_server_is_refused_unless_that_is_allowed() {
     let server = testkit::Redis::start();
-    for (section, fields) in [(None, "role:active-replica"), (Some("crdt"), "crdt_config_version:1")] {
+    for (section, fields) in [("replication", "role:active-replica"), ("crdt", "crdt_config_version:1")] {
         let proxy = RedisProxy::to(server.port());
-        proxy.handle(move |words| {
-            let is_asked = words[0] == "INFO" && words.get(1).map(String::as_str) == section;
-            if is_asked { Handling::Answer(fields) } else { Handling::Forward }
-        });
+        proxy
+            .handle(move |words| if words == ["INFO", section] { Handling::Answer(fields) } else { Handling::Forward });
         let over = async || Redis::over(own_connection(&proxy.url()).await);
 
         for store in [connect(&format!("{}?eviction=allow", proxy.url())).await, over().await.open().await.unwrap()] {
@@ -308,7 +313,7 @@ async fn eviction_that_is_turned_on_later_is_noticed_by_active_clients_and_costs
     assert!(guards.iter().all(tenure::Guard::is_held));
     // Reading the count is a call too.
     assert_eq!(calls(&idle, "info"), checks_before[1] + 1);
-    assert!(calls(&active, "info") < checks_before[0] + 10);
+    assert!(calls(&active, "info") < checks_before[0] + 20);
     assert_eq!(info(&hidden, "total_error_replies"), denials_before);
     assert_refuses(&clients[0], "b", "volatile-lru").await;
 }

@@ -69,7 +69,9 @@ impl ServerRun {
     pub(crate) fn questions(marker_key: Option<&str>) -> Vec<Cmd> {
         let mut questions = vec![
             redis::cmd("TIME"),
-            redis::cmd("INFO"),
+            redis::cmd("INFO").arg("server").take(),
+            redis::cmd("INFO").arg("persistence").take(),
+            redis::cmd("INFO").arg("replication").take(),
             // Before Redis 7.0, `CONFIG GET` takes only one argument, so use a pattern that matches both `appendfsync`
             // and `no-appendfsync-on-rewrite`.
             redis::cmd("CONFIG").arg("GET").arg("*appendfsync*").take(),
@@ -80,9 +82,14 @@ impl ServerRun {
         questions
     }
 
-    /// Picks the `INFO` reply from the replies to [`questions`](Self::questions).
-    pub(crate) fn info(answers: &[Value]) -> &Value {
+    /// Picks the `INFO server` reply from the replies to [`questions`](Self::questions).
+    pub(crate) fn server_info(answers: &[Value]) -> &Value {
         &answers[1]
+    }
+
+    /// Picks the `INFO replication` reply from the replies to [`questions`](Self::questions).
+    pub(crate) fn replication_info(answers: &[Value]) -> &Value {
+        &answers[3]
     }
 
     /// Parses the replies to [`questions`](Self::questions). Rejected or missing ones get defaults that treat the
@@ -95,15 +102,15 @@ impl ServerRun {
             return Err(errors::refused(server, "connecting", error));
         }
 
-        let Some((answers_about_server, answers_about_marker)) = answers.split_first_chunk::<3>() else {
+        let Some((answers_about_server, answers_about_marker)) = answers.split_first_chunk::<5>() else {
             // Replies are missing, so we can't tell what the server has kept.
             return Ok(Self::default());
         };
-        let [time, info, fsync_settings] = answers_about_server;
+        let [time, server_info, persistence_info, replication_info, fsync_settings] = answers_about_server;
         let marker_answer = answers_about_marker.first();
         // A cluster node replies to that `GET` with `CLUSTERDOWN` instead. A connection that started now would use up
         // its hold-back while no holder can find out that it lost its lock.
-        if field(info, "loading").is_some_and(|loading| loading == "1") {
+        if field(persistence_info, "loading").is_some_and(|loading| loading == "1") {
             let message = format!("connecting: Redis at {server} is still loading its data. Try again later");
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
@@ -114,33 +121,34 @@ impl ServerRun {
             Value::ServerError(error) if errors::may_have_run(error) => Env::system().wall(),
             _ => seconds * SECOND + micros,
         };
-        let id = field(info, "run_id").unwrap_or_default();
-        let uptime: Option<u64> = field(info, "uptime_in_seconds").and_then(|text| text.parse().ok());
+        let id = field(server_info, "run_id").unwrap_or_default();
+        let uptime: Option<u64> = field(server_info, "uptime_in_seconds").and_then(|text| text.parse().ok());
         // Uptime is in whole seconds, so it may be overstated by up to one.
         let certain_uptime = uptime.unwrap_or(0).saturating_sub(1) * SECOND;
         // Uptime increments whenever the server's clock starts a new second. `TIME` may be from the previous one.
-        let time_of_info: Option<Micros> = field(info, "server_time_usec").and_then(|text| text.parse().ok());
+        let time_of_info: Option<Micros> = field(server_info, "server_time_usec").and_then(|text| text.parse().ok());
         let part_of_second = time_of_info.unwrap_or(0) % SECOND;
         let age = uptime.map(|seconds| if seconds == 0 { 0 } else { certain_uptime + part_of_second });
 
         let marker = marker_answer.and_then(Marker::read);
         // Replicas copy their master's marker, so a former replica with another run's marker took over in a failover.
         let has_marker_of_other_run = marker.as_ref().is_some_and(|marker| marker.run_id != id);
-        let has_taken_over = may_have_been_replica(info) && has_marker_of_other_run;
-        let has_history = field(info, "repl_backlog_active").is_some_and(|active| active == "1");
+        let has_taken_over = may_have_been_replica(replication_info) && has_marker_of_other_run;
+        let has_history = field(replication_info, "repl_backlog_active").is_some_and(|active| active == "1");
         Ok(Self {
             id,
-            history: field(info, "master_replid").filter(|_| has_history),
-            former_history: field(info, "master_replid2").filter(|_| may_have_been_replica(info)),
+            history: field(replication_info, "master_replid").filter(|_| has_history),
+            former_history: field(replication_info, "master_replid2")
+                .filter(|_| may_have_been_replica(replication_info)),
             now,
             started: now.saturating_sub(certain_uptime),
             age: age.map(Duration::from_micros),
             // Valkey 8 and later use the second name.
             is_in_cluster: ["redis_mode", "server_mode"]
                 .iter()
-                .any(|name| field(info, name).is_some_and(|mode| mode == "cluster")),
-            is_durable: is_durable(info, fsync_settings),
-            lacks_log: field(info, "aof_enabled").is_some_and(|value| value == "0"),
+                .any(|name| field(server_info, name).is_some_and(|mode| mode == "cluster")),
+            is_durable: is_durable(persistence_info, fsync_settings),
+            lacks_log: field(persistence_info, "aof_enabled").is_some_and(|value| value == "0"),
             marker,
             taken_over_at: if has_taken_over { Some(now) } else { None },
         })
@@ -271,15 +279,15 @@ impl Marker {
 ///
 /// `master_replid2` identifies the master it followed until its promotion. A restart with AOF zeroes it. After a
 /// restart from an RDB file, the server may be treated as having taken over, which errs on the safe side.
-fn may_have_been_replica(info: &Value) -> bool {
-    let Some(former_master) = field(info, "master_replid2") else { return true };
+fn may_have_been_replica(replication_info: &Value) -> bool {
+    let Some(former_master) = field(replication_info, "master_replid2") else { return true };
     former_master.chars().any(|digit| digit != '0')
 }
 
-fn is_durable(info: &Value, fsync_settings: &Value) -> bool {
+fn is_durable(persistence_info: &Value, fsync_settings: &Value) -> bool {
     let settings: Vec<(String, String)> = redis::from_redis_value_ref(fsync_settings).unwrap_or_default();
     let is_set = |name: &str, value: &str| settings.iter().any(|(key, set_to)| key == name && set_to == value);
-    let has_aof = field(info, "aof_enabled").is_some_and(|value| value == "1");
+    let has_aof = field(persistence_info, "aof_enabled").is_some_and(|value| value == "1");
     has_aof && is_set("appendfsync", "always") && !is_set("no-appendfsync-on-rewrite", "yes")
 }
 
@@ -301,10 +309,9 @@ mod tests {
         let of_map = |name: &str, value: &str| (text(name.into()), text(value.into()));
         let answers = [
             Value::Array(vec![text("100".into()), text("7".into())]),
-            text(format!(
-                "run_id:{id}\r\nserver_time_usec:{NOW}\r\nuptime_in_seconds:{uptime}\r\naof_enabled:{aof}\r\n\
-                 master_replid2:0000\r\n"
-            )),
+            text(format!("# Server\r\nrun_id:{id}\r\nserver_time_usec:{NOW}\r\nuptime_in_seconds:{uptime}\r\n")),
+            text(format!("# Persistence\r\naof_enabled:{aof}\r\n")),
+            text("# Replication\r\nmaster_replid2:0000\r\n".into()),
             Value::Map(vec![of_map("appendfsync", fsync)]),
             marker.map_or(Value::Nil, |marker| text(marker.into())),
         ];
@@ -329,16 +336,16 @@ mod tests {
     }
 
     /// A server with no marker, whose `TIME` is the last microsecond of a second.
-    fn run_with_info(info: &str) -> Result<ServerRun> {
+    fn run_with_info(server_info: &str, persistence_info: &str) -> Result<ServerRun> {
         let text = |text: &str| Value::BulkString(text.replace(' ', "\r\n").into());
         let time = Value::Array(vec![text("100"), text("999999")]);
-        ServerRun::of("", &[time, text(info), Value::Nil, Value::Nil])
+        ServerRun::of("", &[time, text(server_info), text(persistence_info), Value::Nil, Value::Nil, Value::Nil])
     }
 
     #[test]
     fn a_second_that_begins_between_two_answers_does_not_shorten_the_hold_back() {
         for server_info in ["server_time_usec:101000000 uptime_in_seconds:2", "uptime_in_seconds:2"] {
-            let run = run_with_info(server_info).unwrap();
+            let run = run_with_info(server_info, "").unwrap();
             assert_eq!(
                 run.hold_back(&ServerRun::default(), false, Duration::ZERO),
                 Duration::from_secs(1),
@@ -349,8 +356,8 @@ mod tests {
 
     #[test]
     fn a_server_that_is_loading_its_data_is_unavailable_even_if_it_refuses_no_question() {
-        assert_eq!(run_with_info("loading:1 async_loading:0").unwrap_err().kind(), ErrorKind::Unavailable);
-        assert!(run_with_info("loading:0 async_loading:1").is_ok());
+        assert_eq!(run_with_info("", "loading:1 async_loading:0").unwrap_err().kind(), ErrorKind::Unavailable);
+        assert!(run_with_info("", "loading:0 async_loading:1").is_ok());
     }
 
     #[test]
@@ -392,7 +399,7 @@ mod tests {
     fn a_server_for_which_a_proxy_answers_counts_as_new() {
         let before = Env::system().wall();
         let failure = redis::parse_redis_value(b"-no upstream host\r\n").unwrap();
-        assert!(ServerRun::of("", &vec![failure; 4]).unwrap().kept_since() >= before);
+        assert!(ServerRun::of("", &vec![failure; 6]).unwrap().kept_since() >= before);
     }
 
     #[test]
@@ -400,7 +407,7 @@ mod tests {
         let denied = || Value::Nil;
         let time = || Value::Array(vec![Value::BulkString("100".into()), Value::BulkString("7".into())]);
         for marker in [Value::Nil, Value::BulkString("0 ".into())] {
-            let run = ServerRun::of("", &[time(), denied(), denied(), marker]).unwrap();
+            let run = ServerRun::of("", &[time(), denied(), denied(), denied(), denied(), marker]).unwrap();
             assert_eq!(run.kept_since(), NOW);
         }
     }

@@ -21,7 +21,7 @@ pub(crate) struct Fitness {
     pub(crate) is_active_replica: bool,
     /// It's an Active-Active database of Redis Enterprise or Redis Cloud.
     pub(crate) is_crdt: bool,
-    /// The server lacks `INFO`, or this user may not call it.
+    /// The server lacks `INFO memory`, or this user may not call it.
     pub(crate) is_question_rejected: bool,
 }
 
@@ -40,7 +40,8 @@ pub(crate) enum Unsupported {
 }
 
 impl Unsupported {
-    fn of(server_info: &Value) -> Option<Self> {
+    /// Parses the `INFO server` reply.
+    pub(crate) fn of(server_info: &Value) -> Option<Self> {
         if field(server_info, "dragonfly_version").is_some() {
             return Some(Self::OtherLua);
         }
@@ -54,24 +55,27 @@ impl Fitness {
         Self { server: server.to_owned(), ..Self::default() }
     }
 
-    /// The command for [`record`](Self::record). Managed services often lack `CONFIG GET`, but they do have `INFO`.
-    pub(crate) fn question() -> Cmd {
-        redis::cmd("INFO")
+    /// The commands for [`record`](Self::record), about the settings that can change under a connection. Managed
+    /// services often lack `CONFIG GET`, but they do have `INFO`. An ACL may only allow some of its sections.
+    pub(crate) fn questions() -> [Cmd; 2] {
+        [Self::memory_question(), redis::cmd("INFO").arg("replication").take()]
     }
 
-    /// Records the reply to the [`question`](Self::question).
-    pub(crate) fn record(&mut self, info: &Value) {
-        // An error such as `BUSY` must not lift a refusal.
-        if let Value::ServerError(error) = info {
-            self.is_question_rejected = errors::is_lasting_rejection(error);
-            return;
-        }
+    pub(crate) fn memory_question() -> Cmd {
+        redis::cmd("INFO").arg("memory").take()
+    }
 
-        self.is_question_rejected = false;
-        // The probe may have recognised a build that `INFO` doesn't reveal.
-        self.unsupported = Unsupported::of(info).or(self.unsupported);
-        self.eviction_policy = eviction_policy(info);
-        self.is_active_replica = field(info, "role").is_some_and(|role| role == ACTIVE_REPLICA);
+    /// Records the replies to the [`questions`](Self::questions). An error such as `BUSY` lifts no refusal.
+    pub(crate) fn record(&mut self, memory_info: &Value, replication_info: &Value) {
+        if let Value::ServerError(error) = memory_info {
+            self.is_question_rejected = errors::is_lasting_rejection(error);
+        } else {
+            self.is_question_rejected = false;
+            self.eviction_policy = eviction_policy(memory_info);
+        }
+        if let Some(role) = field(replication_info, "role") {
+            self.is_active_replica = role == ACTIVE_REPLICA;
+        }
     }
 
     /// The command for [`record_crdt`](Self::record_crdt). A database is created as Active-Active, so the answer only
@@ -81,7 +85,9 @@ impl Fitness {
     }
 
     pub(crate) fn record_crdt(&mut self, crdt_info: &Value) {
-        self.is_crdt = field(crdt_info, "crdt_config_version").is_some();
+        if !matches!(crdt_info, Value::ServerError(_)) {
+            self.is_crdt = field(crdt_info, "crdt_config_version").is_some();
+        }
     }
 
     /// The error for new locks, if the server is unfit.
@@ -152,9 +158,10 @@ mod tests {
             ("upstream failure", false),
         ] {
             let mut fitness = Fitness::of("");
-            fitness.record(&info("maxmemory_policy:volatile-lru"));
-            fitness.record(&redis::parse_redis_value(format!("-{error}\r\n").as_bytes()).unwrap());
-            assert!(fitness.refusal(AcceptedRisks::default()).is_some(), "{error}");
+            fitness.record(&info("maxmemory_policy:volatile-lru"), &info("role:active-replica"));
+            let reply = redis::parse_redis_value(format!("-{error}\r\n").as_bytes()).unwrap();
+            fitness.record(&reply, &reply);
+            assert!(fitness.eviction_policy.is_some() && fitness.is_active_replica, "{error}");
             assert_eq!(fitness.is_question_rejected, is_rejected, "{error}");
         }
     }

@@ -149,7 +149,9 @@ impl ServerConnection {
     /// Checks in the background whether the server is still fit, if that's due. No operation waits for the result, and
     /// none fails with it.
     pub(crate) fn check_fitness_if_due(&self, executor: Executor) {
-        if self.0.grants.claim_check(self.0.env.now()) {
+        // A new session is checked anyway, and this must not reopen a connection that was closed on purpose.
+        let is_connected = || self.0.user_connection.is_some() || self.0.usable_session().is_some();
+        if self.0.grants.claim_check(self.0.env.now()) && is_connected() {
             let connection = self.clone();
             executor.spawn(async move {
                 let Connector { env, config, .. } = &*connection.0;
@@ -160,8 +162,8 @@ impl ServerConnection {
     }
 
     async fn check_fitness(&self) -> Result<()> {
-        let answers = self.send(&[Fitness::question()]).await?;
-        self.0.grants.record_check(&answers[0], self.0.env.now());
+        let answers = self.send(&Fitness::questions()).await?;
+        self.0.grants.record_check(&answers[0], &answers[1], self.0.env.now());
         Ok(())
     }
 
@@ -293,15 +295,15 @@ impl ServerConnection {
     /// Identifies the server, and records its role and fitness.
     async fn ask_role(&self, route: Route<'_>) -> Result<Identity> {
         let asked_at = self.0.env.now();
-        let questions =
-            [route.identity_question(), Role::read_only_question(), Fitness::question(), Fitness::crdt_question()];
+        let mut questions = vec![route.identity_question(), Role::read_only_question(), Fitness::crdt_question()];
+        questions.extend(Fitness::questions());
         let answers = self.send_on(route, &questions).await.map_err(errors::no_reply_as_unavailable)?;
 
         let identity = Identity::of(&answers[0]);
         let read_only_setting = &answers[1];
         *self.role(route).lock() = Role::new(&identity, read_only_setting, asked_at);
-        self.0.grants.record_check(&answers[2], asked_at);
-        self.0.grants.update_fitness(|fitness| fitness.record_crdt(&answers[3]));
+        self.0.grants.record_check(&answers[3], &answers[4], asked_at);
+        self.0.grants.update_fitness(|fitness| fitness.record_crdt(&answers[2]));
         Ok(identity)
     }
 

@@ -15,7 +15,7 @@ use crate::base::sync::Mutex;
 use crate::store::builtin::redis::connection::data_loss::ServerRun;
 use crate::store::builtin::redis::connection::delete::ConditionalDelete;
 use crate::store::builtin::redis::connection::dial;
-use crate::store::builtin::redis::connection::fitness::Fitness;
+use crate::store::builtin::redis::connection::fitness::{Fitness, Unsupported};
 use crate::store::builtin::redis::connection::one_server::OneServer;
 use crate::store::builtin::redis::connection::role::{Identity, Role};
 use crate::store::builtin::redis::connection::socket::{Event, OnEvent};
@@ -86,16 +86,20 @@ impl SessionAttempt {
             let reached = config.mapped_address().map_or_else(|| config.server.clone(), |mapped| mapped.to_string());
             identity.check_can_store_locks(&reached)?;
 
-            let mut questions = vec![Role::read_only_question(), Fitness::crdt_question()];
+            let mut questions = vec![Role::read_only_question(), Fitness::memory_question(), Fitness::crdt_question()];
             questions.extend(ServerRun::questions(self.marker_key.as_deref()));
             let answers = socket.send(&questions).await.map_err(|error| errors::unreachable(&config, error))?;
             let read_only_setting = &answers[0];
-            let answers_about_run = &answers[2..];
+            let answers_about_run = &answers[3..];
             let run = ServerRun::of(&config.server, answers_about_run)?;
-            // `HELLO` shows KeyDB's role even to a user who may not call `INFO`.
-            let mut fitness = Fitness { is_active_replica: identity.is_active_replica(), ..Fitness::of(&reached) };
-            fitness.record(ServerRun::info(answers_about_run));
-            fitness.record_crdt(&answers[1]);
+            let mut fitness = Fitness {
+                unsupported: Unsupported::of(ServerRun::server_info(answers_about_run)),
+                // `HELLO` shows KeyDB's role even to a user who may not call `INFO`.
+                is_active_replica: identity.is_active_replica(),
+                ..Fitness::of(&reached)
+            };
+            fitness.record(&answers[1], ServerRun::replication_info(answers_about_run));
+            fitness.record_crdt(&answers[2]);
 
             if let Target::Node(cluster) = &*self.target {
                 Box::pin(cluster.check(&config, &socket)).await?;

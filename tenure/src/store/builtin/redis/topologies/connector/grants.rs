@@ -57,10 +57,10 @@ impl Grants {
         self.is_refused.store(fitness.refusal(self.accepted_risks).is_some(), Ordering::Release);
     }
 
-    /// Records the reply to [`Fitness::question`].
-    pub(crate) fn record_check(&self, info: &Value, now: Moment) {
+    /// Records the replies to [`Fitness::questions`].
+    pub(crate) fn record_check(&self, memory_info: &Value, replication_info: &Value, now: Moment) {
         self.update_fitness(|fitness| {
-            fitness.record(info);
+            fitness.record(memory_info, replication_info);
             self.schedule_check(fitness, now);
         });
     }
