@@ -126,6 +126,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[expect(clippy::disallowed_methods, reason = "the poll itself must take long")]
     async fn a_request_is_seen_while_another_thread_is_noticing_it() {
         let client = crate::open("memory:").await.unwrap();
         let (is_polled, was_polled) = mpsc::channel();

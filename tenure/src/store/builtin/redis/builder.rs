@@ -3,8 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::connection::fitness::AcceptedRisks;
-use super::url::{ACTIVE_ACTIVE_VARIABLE, Config, EVICTION_VARIABLE};
+use super::url::{ACTIVE_ACTIVE_VARIABLE, AcceptedRisks, Config, EVICTION_VARIABLE};
 use super::{Redis, RedisConnection, url};
 use crate::base::env::Executor;
 use crate::base::error::Result;

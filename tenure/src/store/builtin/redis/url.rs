@@ -19,7 +19,6 @@ use std::time::Duration;
 use redis::ConnectionAddr;
 
 use super::address_map::AddressMap;
-use super::connection::fitness::AcceptedRisks;
 use crate::base::duration::check_range;
 use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::system;
@@ -63,6 +62,13 @@ pub(crate) struct Config {
     /// Don't request RESP3, which means no notifications.
     pub(super) is_resp2: bool,
     pub(super) accepted_risks: AcceptedRisks,
+}
+
+/// The kinds of unfit server that the user has chosen to use anyway.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct AcceptedRisks {
+    pub(crate) eviction: bool,
+    pub(crate) active_active: bool,
 }
 
 /// Where the locks are stored.

@@ -9,6 +9,7 @@ use super::data_loss::field;
 use super::role::ACTIVE_REPLICA;
 use crate::base::error::{Error, invalid};
 use crate::store::builtin::redis::errors;
+use crate::store::builtin::redis::url::AcceptedRisks;
 
 /// What makes a server unfit, if anything.
 #[derive(Clone, Debug, Default)]
@@ -23,13 +24,6 @@ pub(crate) struct Fitness {
     pub(crate) is_crdt: bool,
     /// The server lacks `INFO memory`, or this user may not call it.
     pub(crate) is_question_rejected: bool,
-}
-
-/// The kinds of unfit server that the user has chosen to use anyway.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct AcceptedRisks {
-    pub(crate) eviction: bool,
-    pub(crate) active_active: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,7 +10,8 @@ use redis::Value;
 use crate::base::env::{Env, Moment, NEVER};
 use crate::base::error::Error;
 use crate::base::sync::Mutex;
-use crate::store::builtin::redis::connection::fitness::{AcceptedRisks, Fitness};
+use crate::store::builtin::redis::connection::fitness::Fitness;
+use crate::store::builtin::redis::url::AcceptedRisks;
 
 const NOT_HELD_BACK: u64 = 0;
 /// How often a client that uses locks checks whether its server is still fit.
