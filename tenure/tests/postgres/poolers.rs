@@ -114,13 +114,14 @@ async fn a_journal_has_its_settings_behind_pgpool() {
     let primary = server();
     let mut standby = testkit::Postgres::start();
     standby.follow(&primary);
-    let pgpool = testkit::Pgpool::start(&primary, &standby, "");
     primary.psql("CREATE TABLE seen (timeout text)");
 
-    let journal = within(PostgresServer::connect(&patient(pgpool.url()))).await.unwrap();
-    for _ in 0..3 {
+    // With a list of writing functions, `set_config` counts as a read.
+    for settings in ["", "write_function_list = 'nextval,setval'"] {
+        let pgpool = testkit::Pgpool::start(&primary, &standby, settings);
+        let journal = within(PostgresServer::connect(&patient(pgpool.url()))).await.unwrap();
         let statement = "INSERT INTO seen SELECT current_setting('lock_timeout') RETURNING timeout";
-        assert_eq!(within(journal.write(statement, &[])).await.unwrap()[0].get::<_, &str>(0), "3s");
+        assert_eq!(within(journal.write(statement, &[])).await.unwrap()[0].get::<_, &str>(0), "3s", "{settings}");
     }
 }
 

@@ -78,7 +78,10 @@ impl PoolerCheck {
     /// the check has finished. Returns `None` if there's no such backend.
     pub(super) fn only_on_own_backend(&self, select: &str) -> Option<String> {
         let Self::Asked { announced_pid, .. } = self else { return None };
-        Some(format!("{select} WHERE pg_catalog.pg_backend_pid() = {announced_pid}"))
+        // Pgpool-II may announce a standby's backend, which gets none of our writes.
+        Some(format!(
+            "{select} WHERE pg_catalog.pg_backend_pid() = {announced_pid} AND NOT pg_catalog.pg_is_in_recovery()"
+        ))
     }
 }
 
