@@ -89,14 +89,14 @@ impl Tls {
 /// Whether a handshake failed because the server needs an algorithm or a feature that rustls lacks.
 pub(crate) fn lacks_algorithm(error: &(dyn std::error::Error + 'static)) -> bool {
     use CertificateError as Why;
+    use rustls::InvalidMessage::{CertificatePayloadTooLarge, HandshakePayloadTooLarge};
     matches!(
         find::<rustls::Error>(error),
         Some(
             rustls::Error::AlertReceived(AlertDescription::HandshakeFailure | AlertDescription::InsufficientSecurity)
                 | rustls::Error::PeerIncompatible(_)
                 | rustls::Error::PeerMisbehaved(_)
-                // For example, a certificate that is larger than rustls allows.
-                | rustls::Error::InvalidMessage(_)
+                | rustls::Error::InvalidMessage(CertificatePayloadTooLarge | HandshakePayloadTooLarge)
                 | rustls::Error::InvalidCertificate(
                     // rustls reports an RSA key of an unsupported size as a bad signature.
                     Why::BadSignature
