@@ -457,6 +457,8 @@ fn login(url: &mut Url<'_>, database_in_path: Option<String>) -> Result<Login> {
 
     let user = agreed_value("the user", [user, options.take("user")?, options.take("username")?])?;
     let password = agreed_value("the password", [password, options.take("password")?, options.take("pass")?])?;
+    // An empty option must not turn what may be a password into a user name.
+    let password = password.filter(|password| !(is_user_ambiguous && password.is_empty()));
     // `Password::of_url` also takes the option `password_file`.
     Ok(Login { user, is_user_ambiguous, password: Password::of_url(password, options)?, database: i64::from(database) })
 }

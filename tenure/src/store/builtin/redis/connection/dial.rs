@@ -58,7 +58,7 @@ impl<'a> Credentials<'a> {
     fn new(login: &'a Login, password: Option<&'a str>) -> Self {
         match (login.user.as_deref(), password) {
             // Never try this word as a user name, because the server writes a rejected name to its `ACL LOG`.
-            (Some(word), None | Some("")) if login.is_user_ambiguous => Self { user: None, password: Some(word) },
+            (Some(word), None) if login.is_user_ambiguous => Self { user: None, password: Some(word) },
             // The server expects a password with every user name, even if the user has none.
             (Some(user), None) => Self { user: Some(user), password: Some("") },
             (user, password) => Self { user, password },
