@@ -9,6 +9,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
+use tokio::task::coop::unconstrained;
 
 use super::listener::{Heard, StopListener, StopOrder};
 use crate::base::env::{Env, NEVER};
@@ -91,7 +92,8 @@ impl Shutdown {
     }
 
     pub(super) fn is_requested(&self) -> bool {
-        self.until_requested().now_or_never().is_some()
+        // Work that has used up its task's budget would otherwise never see the request.
+        unconstrained(self.until_requested()).now_or_never().is_some()
     }
 
     pub(super) async fn until_requested(&self) {
@@ -124,6 +126,16 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_request_is_seen_by_a_task_that_has_used_up_its_budget() {
+        let client = crate::open("memory:").await.unwrap();
+        let (request, requested) = oneshot::channel();
+        let shutdown = Shutdown::new(&client, requested.map(drop).boxed());
+        request.send(()).unwrap();
+        while tokio::task::coop::consume_budget().now_or_never().is_some() {}
+        assert!(shutdown.is_requested());
+    }
 
     #[tokio::test]
     #[expect(clippy::disallowed_methods, reason = "the poll itself must take long")]
