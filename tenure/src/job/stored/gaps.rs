@@ -162,15 +162,11 @@ pub(in crate::job) struct Entry {
 /// An [`Entry`] used as a cause. Its `first` and `last` are arbitrary times, not necessarily slots.
 type Cause = Entry;
 
-/// Drops whole sentences from the end first. Eliding the middle would cut a message's main remedy, and keep its last
-/// resort without the warning that goes with it.
-fn shorten_detail(mut detail: &str) -> String {
-    while detail.chars().count() > MAX_TEXT
-        && let Some((earlier_sentences, _)) = detail.rsplit_once(". ")
-    {
-        detail = earlier_sentences;
-    }
-    shorten(detail, MAX_TEXT)
+/// A message gives the cause, then the main remedy, and then any last resort. Eliding the middle of all three would
+/// keep only the last resort, without the warning that goes with it.
+fn shorten_detail(detail: &str) -> String {
+    let end_of_remedy = detail.match_indices(". ").nth(1).filter(|_| detail.chars().count() > MAX_TEXT);
+    shorten(end_of_remedy.map_or(detail, |(end, _)| &detail[..end]), MAX_TEXT)
 }
 
 impl Entry {
@@ -397,13 +393,20 @@ mod tests {
 
     #[test]
     fn a_long_detail_loses_its_last_resort_before_its_remedy() {
-        let remedy = "Redis evicts keys. Set maxmemory-policy noeviction";
-        let detail = format!("{remedy}. To accept the risk{}, add eviction=allow", " of this".repeat(20));
-        assert_eq!(Entry::cause(0..1, GapReason::StoreFailed, Some(&detail)).detail.unwrap(), remedy);
-
-        let one_sentence = format!("{}: the root cause", "context ".repeat(30));
-        let kept = Entry::cause(0..1, GapReason::StoreFailed, Some(&one_sentence)).detail.unwrap();
-        assert!(kept.chars().count() == MAX_TEXT && kept.ends_with("the root cause"), "{kept}");
+        let remedy = "Set maxmemory-policy noeviction, or use a separate Redis if this one is a cache";
+        for host_length in [10, 100, 300] {
+            let host = "h".repeat(host_length);
+            let detail = format!(
+                "Redis at {host} has maxmemory-policy allkeys-lru, so it can evict a held lock and grant it again. \
+                 {remedy}. To accept the risk of two holders, add eviction=allow to the URL"
+            );
+            let kept = Entry::cause(0..1, GapReason::StoreFailed, Some(&detail)).detail.unwrap();
+            assert!(
+                kept.chars().count() <= MAX_TEXT && kept.starts_with("Redis at") && kept.ends_with(remedy),
+                "{kept}"
+            );
+        }
+        assert_eq!(shorten_detail("One. Two. Three"), "One. Two. Three");
     }
 
     #[test]
