@@ -162,8 +162,8 @@ pub(in crate::job) struct Entry {
 /// An [`Entry`] used as a cause. Its `first` and `last` are arbitrary times, not necessarily slots.
 type Cause = Entry;
 
-/// A message gives the cause, then the main remedy, and then any last resort. Eliding the middle of all three would
-/// keep only the last resort, without the warning that goes with it.
+/// Most messages give the cause, then the main remedy, and then any last resort. Eliding the middle of all three
+/// would keep only the last resort, without the warning that goes with it.
 fn shorten_detail(detail: &str) -> String {
     let end_of_remedy = detail.match_indices(". ").nth(1).filter(|_| detail.chars().count() > MAX_TEXT);
     shorten(end_of_remedy.map_or(detail, |(end, _)| &detail[..end]), MAX_TEXT)
