@@ -330,7 +330,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "A task that drops its guard can reacquire the lock immediately, with a higher fencing token.";
             holds::a_dropped_guard_frees_its_lock_while_the_task_computes:
                 "Dropping a guard releases its lock even if the task then blocks its thread, unless the store uses your own connection.";
-            holds::hundreds_of_holders_of_one_semaphore_keep_their_permits (weight 8):
+            holds::hundreds_of_holders_of_one_semaphore_keep_their_permits (weight 16):
                 "Hundreds of holders of one semaphore all keep their permits, without affecting other locks.", except NO_CROWDS, except SEMAPHORE_NEEDS_VOTES;
         },
     ),
