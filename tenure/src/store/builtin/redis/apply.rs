@@ -114,7 +114,7 @@ impl Redis {
                 if result.is_err() {
                     servers.look_for_new_master();
                     // Use the script next time, in case a proxy fails only on `SET`.
-                    self.0.contended.set(key, true);
+                    self.0.contended.record(key, true);
                 }
                 match result? {
                     TakeOutcome::Granted(reply) => return Ok(self.finish_request(key, op, reply)),
@@ -422,7 +422,7 @@ impl Redis {
             // The next request for a contended lock skips `SET NX`, which would probably fail.
             let is_granted_without_waiters = matches!(reply.outcome, Outcome::Held { waiting: 0, .. });
             let is_contended = !is_granted_without_waiters;
-            self.0.contended.set(key, is_contended);
+            self.0.contended.record(key, is_contended);
         }
 
         // A grant or a renewal only counts if enough replicas have it.
