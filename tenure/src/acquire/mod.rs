@@ -15,6 +15,7 @@
 //! | an owner must not wait in the local queue | `Acquisition::ask_early` |
 //! | the process keeps a released lock (`keep_for`) | `hold/holds/passing.rs` |
 //! | other libraries need a chance to find the lock free | `local_queue/pause.rs` |
+//! | a waiter starts without confirming its grant | `first_entry.rs` |
 //! | the store is failing | `recent_replies.rs` |
 //! | a wait may be a deadlock | `long_waits.rs` |
 //! | a request could overtake a release from the same client | `own_releases.rs` |
@@ -34,6 +35,7 @@ use crate::store::ClientStore;
 
 mod closing;
 mod exchange;
+mod first_entry;
 pub(crate) mod held_lock;
 pub(crate) mod local_queue;
 mod long_waits;

@@ -14,3 +14,9 @@ pub(crate) fn certain_until(sent: Moment, time: Duration) -> Moment {
 pub(crate) fn certain_for(time: Duration) -> Duration {
     time.saturating_sub(time / 100 + Duration::from_millis(2))
 }
+
+/// Returns how much of `time` a guard needs in order to start without asking the store. With less, an outage that its
+/// TTL is meant to outlast would cost the lock.
+pub(crate) fn nearly_all_of(time: Duration) -> Duration {
+    time - time / 20
+}

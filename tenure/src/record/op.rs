@@ -397,8 +397,9 @@ pub struct Notification {
 pub enum NotificationKind {
     /// The request was granted with this fencing token.
     ///
-    /// The grant lasts only until the waiter's queue entry would have expired. The client sends the request again,
-    /// which confirms the grant and extends it to the full TTL. Never send this for a request that wasn't granted.
+    /// The grant lasts only until the waiter's queue entry would have expired. The client usually sends the request
+    /// again, which confirms the grant and extends it to the full TTL. Never send this for a request that wasn't
+    /// granted.
     Granted(u64),
     /// Someone else is requesting the lock that this request holds.
     Wanted,

@@ -300,7 +300,7 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             waiting::a_release_wakes_a_waiter_also_of_a_new_client:
                 "A release wakes the next waiter, even if that waiter's client has only just been opened.";
             waiting::a_guard_starts_with_its_whole_ttl_also_after_a_wait:
-                "A guard that the store has just granted starts with its full TTL, minus the request's round trip. Time spent in the queue doesn't count against it.";
+                "A guard that the store has just granted starts with its full TTL, minus the request's round trip. Time spent in the queue costs it at most 5%.";
             waiting::the_tasks_of_one_process_do_not_starve_another:
                 "One process's tasks can't starve another process.";
             waiting::a_kept_lock_goes_to_the_next_process_that_asks:

@@ -20,6 +20,7 @@
 //! | the same before its hold expires | all |
 //! | a resource that checks fences accepts no older fence after a newer one | all |
 //! | fences rise with each grant, and no two holds have the same | all |
+//! | a new guard's deadline comes before its expiry in the store | all but disaster, unless an operator breaks locks |
 //! | the store never grants more permits than the limit | all |
 //! | a returned guard is valid; a lost hold never becomes valid again; `lost` reports a loss within 3 ms, and nothing else | all |
 //! | a wait ends at its timeout, and a try at the time limit of a reply | all without a pause |

@@ -21,7 +21,7 @@ use rand::{RngExt, SeedableRng};
 use tenure::internals::{Cause, Env, because, cause};
 use tenure::record::{Entry, Inbox, Micros, Notification, NotificationKind, Op, Reply, RequestId};
 use tenure::store::{HoldListener, Hub, Memory, Quorum, Store, Wakeup, Watch};
-use tenure::{Client, Error, ErrorKind, Key, Result};
+use tenure::{Client, Error, ErrorKind, Guard, Key, Result};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -447,6 +447,21 @@ impl Network {
         log!(self.0.history, "  p{process} n{node} lock {} {} ▶ {:?}", key.as_str(), name_of(op), reply.outcome);
         self.after(node, key);
         reply
+    }
+
+    /// Checks that a new guard's deadline comes before its expiry in the store.
+    pub(crate) fn check_deadline(&self, lock: usize, guard: &Guard) {
+        let scenario = &self.0.scenario;
+        if scenario.is_quorum() || scenario.may_overlap() || scenario.has_break() {
+            return;
+        }
+        let key = Key::new(name_of_lock(lock)).expect("a name");
+        let seen = self.memory(0).read(&key).now_or_never().expect("it does not wait").expect("it does not fail");
+        // After a local hand-off, the store doesn't know the guard's fence.
+        let entries = seen.record.holders.iter().filter(|entry| entry.fence == guard.fence().get());
+        let Some(until) = entries.map(|entry| entry.until).max() else { return };
+        let (ours, theirs) = (guard.remaining(), Duration::from_micros(until - seen.now));
+        self.0.history.check(ours <= theirs, || format!("a guard has {ours:?} left, and its entry only {theirs:?}"));
     }
 
     /// Checks the lock's record when its release has certainly arrived.

@@ -108,7 +108,10 @@ fn client(scenario: &Scenario, network: &Network, process: usize) -> Client {
     }
     // A lease that is resumed from its ticket has these options.
     let op_timeout = scenario.longest(|lock| lock.op_timeout);
-    Client::builder(store).env(env).op_timeout(op_timeout).build().expect("the options are valid")
+    // As on Redis. A quorum or a wrapper never starts a hold on a notification.
+    let is_plain_store = !scenario.is_quorum() && scenario.processes[process].breaker.is_none();
+    let builder = Client::builder(store).trust_notifications(is_plain_store && !scenario.seed.is_multiple_of(3));
+    builder.env(env).op_timeout(op_timeout).build().expect("the options are valid")
 }
 
 /// Checks that a process reports no false loss.

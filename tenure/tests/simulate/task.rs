@@ -220,6 +220,7 @@ impl Task {
             Some(Ok(Some(guard))) => {
                 let guard = Arc::new(guard);
                 pending.granted(HoldView::One(Arc::downgrade(&guard)), guard.fence());
+                self.network.check_deadline(who.lock, &guard);
                 return Some(guard);
             }
             outcome => outcome.and_then(Result::err),

@@ -148,6 +148,9 @@ macro_rules! option_setters {
         ///
         /// A waiter with 16 or more others ahead of it polls less often the longer it waits, and its entry lasts up to
         /// four times as long.
+        ///
+        /// On Redis, a waiter whose entry still covers 95% of its TTL can start as soon as it's notified, which saves a
+        /// round trip.
         pub fn queue_ttl(mut self, queue_ttl: Duration) -> Self {
             self.options_mut().queue_ttl = queue_ttl;
             self

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Holds, renewing};
-use crate::base::margin::certain_for;
+use crate::base::margin::{certain_for, nearly_all_of};
 use crate::hold::hold::{Hold, SharedHold};
 use crate::hold::state::{Decision, Event, State};
 use crate::hold::terms::Terms;
@@ -54,7 +54,7 @@ fn pass_on(holds: &Arc<Holds>, hold: &Hold, event: Event<'_>) -> bool {
 pub(crate) async fn restore_ttl(holds: &Arc<Holds>, hold: &Hold) {
     let Terms { ttl, max_hold, .. } = *hold.shared.terms;
     let whole_time = certain_for(ttl).min(max_hold.unwrap_or(ttl));
-    let enough_time = whole_time - whole_time / 20;
+    let enough_time = nearly_all_of(whole_time);
 
     let before_renewal = holds.store.env.now();
     let time_left = hold.remaining(before_renewal);

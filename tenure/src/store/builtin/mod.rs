@@ -23,7 +23,7 @@ use super::shared::scheme::Scheme;
 use super::shared::url::{Url, refuse_quotes};
 use super::shared::{Properties, Store};
 use super::wrappers::Lazy;
-use crate::base::env::Executor;
+use crate::base::env::{Executor, Moment};
 use crate::base::error::{Error, Result, invalid};
 
 mod driver;
@@ -152,6 +152,18 @@ impl Lazy {
 /// The properties that a store reports, or else those of its kind.
 pub(crate) fn properties(store: &dyn Store) -> Properties {
     store.properties().unwrap_or_else(|| properties_of(store.capabilities().kind))
+}
+
+/// The notification of a grant is as good as a reply if its request was sent after this time.
+///
+/// This goes by the store's type. A wrapper forwards notifications as they are, but may change or veto a reply.
+#[cfg_attr(not(feature = "redis"), expect(unused_variables, reason = "only Redis has such notifications"))]
+pub(crate) fn trusted_since(store: &dyn Store) -> Option<Moment> {
+    #[cfg(feature = "redis")]
+    if let Some(redis) = (store as &dyn std::any::Any).downcast_ref::<redis::Redis>() {
+        return redis.trusted_since();
+    }
+    None
 }
 
 /// Returns the properties for a store when only its [`kind`](crate::store::Capabilities::kind) is known. It may be the

@@ -1,5 +1,6 @@
 //! The `Store` trait and the types that its methods return.
 
+use std::any::Any;
 use std::fmt::Debug;
 use std::sync::Weak;
 
@@ -91,7 +92,7 @@ use crate::record::{Micros, Notification, Op, Record, Reply, RequestId};
 /// applied at all. The caller can find out which by sending the operation again. Other callers' operations aren't
 /// affected.
 #[async_trait]
-pub trait Store: Debug + Send + Sync + 'static {
+pub trait Store: Any + Debug + Send + Sync {
     /// Applies one operation to a lock and returns the reply.
     async fn apply(&self, key: &Key, op: &Op) -> Result<Reply>;
 

@@ -19,8 +19,8 @@ use crate::record::{Notification, NotificationKind, RequestId};
 /// The reason why a [`Watch`] woke up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wakeup {
-    /// The request was probably granted with this fencing token. Only the store's reply to a follow-up request confirms
-    /// it.
+    /// The request was probably granted with this fencing token. Except on the Redis store
+    /// itself, the client always confirms it with another request.
     Granted(u64),
     /// Something may have changed, so check with the store.
     Changed,
@@ -114,20 +114,27 @@ impl Hub {
 
     /// Delivers a notification.
     ///
-    /// A grant goes to the watches for its request, and every other notification goes to the hold listeners.
+    /// A grant goes to the watches for its request, and every other notification goes to the hold listeners. A break
+    /// also replaces an unread grant with [`Wakeup::Changed`].
     pub fn deliver(&self, notification: &Notification) {
         match &notification.kind {
-            NotificationKind::Granted(fence) => {
-                let waiting = self.0.waiting.lock();
-                for slot in slots(&waiting, notification.id) {
-                    // `swap` is for loom, which after a `store` would let `Slot::poll` read a stale value and lose the
-                    // notification.
-                    slot.unread.swap(*fence, Ordering::AcqRel);
-                    slot.waker.wake();
-                }
+            NotificationKind::Granted(fence) => self.replace_unread(notification.id, *fence),
+            NotificationKind::Broken(by) => {
+                // The waiter may not have started its hold yet, in which case no listener knows the request.
+                self.replace_unread(notification.id, CHANGED);
+                self.0.broken(notification.id, by);
             }
-            NotificationKind::Broken(by) => self.0.broken(notification.id, by),
             NotificationKind::Wanted => self.0.wanted(notification.id),
+        }
+    }
+
+    fn replace_unread(&self, id: RequestId, unread: u64) {
+        let waiting = self.0.waiting.lock();
+        for slot in slots(&waiting, id) {
+            // `swap` is for loom, which after a `store` would let `Slot::poll` read a stale value and lose the
+            // notification.
+            slot.unread.swap(unread, Ordering::AcqRel);
+            slot.waker.wake();
         }
     }
 

@@ -3,6 +3,7 @@
 mod connecting;
 mod crowds;
 mod faults;
+mod hand_offs;
 pub(crate) mod holder;
 mod hosted;
 mod joined;

@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use super::Redis;
+use super::topologies::Servers;
 use super::topologies::server::ServerConnection;
+use crate::base::env::Moment;
 use crate::base::error::{Cause, Result};
 use crate::base::key::Key;
 use crate::record::{Acquire, Op};
@@ -25,6 +27,15 @@ pub(super) fn held_back_for(master: &ServerConnection, request: &Acquire) -> Opt
 }
 
 impl Redis {
+    /// Since when the notification of a grant has been as good as a reply, if it is now.
+    pub(crate) fn trusted_since(&self) -> Option<Moment> {
+        match &self.0.servers {
+            Servers::One { master, .. } if self.0.replicas.is_none() => master.trusted_since(),
+            // A cluster node also forwards the notifications of all other nodes.
+            Servers::One { .. } | Servers::Cluster(_) => None,
+        }
+    }
+
     /// Fails if the master of this lock is unfit, or can't be reached.
     pub(super) async fn check_master_is_fit(&self, key: &Key) -> Result<()> {
         let servers = &self.0.servers;

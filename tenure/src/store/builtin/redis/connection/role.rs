@@ -169,6 +169,11 @@ impl Role {
         }
     }
 
+    /// Whether the server is a master whose next check isn't due yet.
+    pub(crate) fn is_known_master(&self, now: Moment) -> bool {
+        matches!(*self, Self::Master { since, period, .. } if now - since < period)
+    }
+
     /// Records that the server was still a master when it answered a check sent at `asked_at`.
     pub(crate) fn confirm(&mut self, asked_at: Moment) {
         if let Self::Master { since, is_asked_early, .. } = self {

@@ -17,7 +17,7 @@ use super::connector::grants::Grants;
 use super::connector::session::Session;
 use super::sessions::Id;
 use super::target::Target;
-use crate::base::env::{Env, Executor};
+use crate::base::env::{Env, Executor, Moment};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::Mutex;
 use crate::record::{Micros, RequestId};
@@ -210,6 +210,15 @@ impl ServerConnection {
 
         self.0.adopt_marker_of(&run);
         Ok(())
+    }
+
+    /// Since when all commands have used the current session, if a grant in a reply on it would now count without any
+    /// further check.
+    pub(crate) fn trusted_since(&self) -> Option<Moment> {
+        let has_own_session = self.0.user_connection.is_none() && !self.0.process.has_forked();
+        // An unfit or restarted server is recorded before its session is adopted, so read the session first.
+        let since = self.0.known_master_since()?;
+        (has_own_session && !self.0.grants.is_refused() && self.held_back_for().is_none()).then_some(since)
     }
 
     /// The current session, if it can send commands immediately and in order.

@@ -86,7 +86,8 @@ struct State {
     timer: Option<JoinHandle<()>>,
     /// The run of the server's process that the last session reached.
     run: ServerRun,
-    has_had_session: bool,
+    /// When the latest session became the current one.
+    adopted_at: Option<Moment>,
     outage: Outage,
     /// Why there is no session.
     error: Error,
@@ -123,7 +124,7 @@ impl Connector {
             connecting: BTreeMap::new(),
             timer: None,
             run: ServerRun::default(),
-            has_had_session: false,
+            adopted_at: None,
             outage: Outage::default(),
             error: errors::unavailable(&config, "not connected yet"),
             finished_attempts: 0,
@@ -229,6 +230,13 @@ impl Connector {
 
     pub(super) fn usable_session(&self) -> Option<Arc<Session>> {
         self.state.borrow().usable().cloned()
+    }
+
+    /// Since when all commands have used the current session, if it's usable and its server is known to be the master.
+    pub(super) fn known_master_since(&self) -> Option<Moment> {
+        let state = self.state.borrow();
+        let is_known_master = state.usable()?.role.lock().is_known_master(self.env.now());
+        state.adopted_at.filter(|_| is_known_master)
     }
 
     /// The current session, or the next one if it opens soon.
@@ -367,8 +375,8 @@ impl Connector {
                     state.sessions.master_has_changed();
                 }
                 let may_be_other_run = session.run.id().is_empty() || !session.run.is_same_as(&state.run);
-                may_have_lost_holds = state.has_had_session && may_be_other_run;
-                state.has_had_session = true;
+                may_have_lost_holds = state.adopted_at.is_some() && may_be_other_run;
+                state.adopted_at = Some(now);
                 // No command can use the session before this update ends, so no grant slips through.
                 let outage = state.outage.end(now);
                 self.update_grants(&session, &state.run, outage, now);
