@@ -109,12 +109,14 @@ impl Redis {
                     ShortWay::LacksScript => Box::pin(session.try_to_load(&LOCK)).await,
                     ShortWay::NotRun => {}
                 }
-            } else if self.may_take_free(key, op) {
+            } else if let Op::Acquire(acquire) = op
+                && self.may_take_free(key)
+            {
                 let result = take_free::take(&session, keys, key, op, inbox).await;
                 if result.is_err() {
                     servers.look_for_new_master();
                     // Use the script next time, in case a proxy fails only on `SET`.
-                    self.0.contended.record(key, true);
+                    self.0.contended.record(key, acquire, true);
                 }
                 match result? {
                     TakeOutcome::Granted(reply) => return Ok(self.finish_request(key, op, reply)),
@@ -151,10 +153,10 @@ impl Redis {
     }
 
     /// Whether it is worth trying to take the lock without the script.
-    fn may_take_free(&self, key: &Key, op: &Op) -> bool {
+    fn may_take_free(&self, key: &Key) -> bool {
         // Only the script can use two clocks.
         let has_one_clock = self.0.common_clock_keys.is_none();
-        matches!(op, Op::Acquire(_)) && has_one_clock && !self.0.contended.contains(key)
+        has_one_clock && !self.0.contended.contains(key)
     }
 
     fn is_joinable(&self, op: &Op) -> bool {
@@ -418,11 +420,11 @@ impl Redis {
         if self.0.has_never_been_master.load(Relaxed) {
             self.0.has_never_been_master.store(false, Relaxed);
         }
-        if let Op::Acquire(_) = op {
+        if let Op::Acquire(acquire) = op {
             // The next request for a contended lock skips `SET NX`, which would probably fail.
             let is_granted_without_waiters = matches!(reply.outcome, Outcome::Held { waiting: 0, .. });
             let is_contended = !is_granted_without_waiters;
-            self.0.contended.record(key, is_contended);
+            self.0.contended.record(key, acquire, is_contended);
         }
 
         // A grant or a renewal only counts if enough replicas have it.
