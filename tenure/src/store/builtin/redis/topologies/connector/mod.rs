@@ -236,7 +236,7 @@ impl Connector {
     pub(super) fn known_master_since(&self) -> Option<Moment> {
         let state = self.state.borrow();
         let is_known_master = state.usable()?.role.lock().is_known_master(self.env.now());
-        state.adopted_at.filter(|_| is_known_master)
+        if is_known_master { state.adopted_at } else { None }
     }
 
     /// The current session, or the next one if it opens soon.
