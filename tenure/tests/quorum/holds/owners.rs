@@ -124,3 +124,25 @@ fn an_earlier_attempt_of_a_request_does_not_put_its_owner_at_its_limit() {
         }
     });
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_owner_whose_other_requests_outbid_it_in_every_round_waits_and_sees_no_outage() {
+    let nodes = nodes(3);
+    let client = Peer::of(&nodes, 1);
+    warm_up(&client).await;
+    client.delay(ms(5));
+    let owned = |n| Acquire { id: id(n), ttl: secs(1), owner: Some(Owner::new("owner")), owner_limit: 9, ..request(n) };
+    let keep_outbidding = async {
+        for lead in (1..500).map(|millis| millis * 1_000) {
+            for (n, node) in (1..).zip(&nodes) {
+                node.apply_now(&key("a"), &Op::Acquire(Acquire { fence: node.now() + lead + n as u64, ..owned(n) }));
+            }
+            sleep(ms(1)).await;
+        }
+    };
+
+    let (name, waiter) = (key("a"), Op::Acquire(Acquire { queue_ttl: secs(1), ..owned(7) }));
+    let ((), reply) = tokio::join!(keep_outbidding, client.quorum.apply(&name, &waiter));
+    assert!(matches!(reply.unwrap().outcome, Outcome::Busy { .. }));
+    granted(&client.quorum, &waiter).await;
+}

@@ -312,6 +312,12 @@ impl Inner {
                     // ones since, so keep up with the clock too.
                     fence = now.max(latest_fence + 1);
                 }
+                // The nodes work, and rivals keep changing their tokens. An outage could run the caller's fallback.
+                Decision::Outbid { .. } if ballot.may_wait() => {
+                    let loss = self.count_loss_and_release(ballot, HomeEntry::GiveUp).await;
+                    let retry_in = self.pause_before_next_call(&loss);
+                    return Ok(Reply { outcome: Outcome::Busy { ahead: 0, retry_in }, now });
+                }
                 Decision::Outbid { .. } => {
                     errors.push(unavailable(format!("the nodes granted it with different fences {max_rounds} times")));
                     break errors;
@@ -375,7 +381,7 @@ impl Inner {
         }
 
         // The request isn't in any queue, so it won't be notified, and the caller has to retry after a delay.
-        let retry_in = self.env.jitter(PAUSE.after_failures(loss.lost_rounds).next_delay());
+        let retry_in = self.pause_before_next_call(&loss);
         if matches!(loss.kept_at_home, Kept::Nothing | Kept::EarlierHold) {
             return AfterRefusal::Return(Reply { outcome: Outcome::Busy { ahead, retry_in }, ..refusal });
         }
@@ -398,6 +404,10 @@ impl Inner {
             self.env.sleep(self.env.jitter(SHORTEST_PAUSE)).await;
         }
         AfterRefusal::VoteAgain
+    }
+
+    fn pause_before_next_call(&self, loss: &Loss) -> Duration {
+        self.env.jitter(PAUSE.after_failures(loss.lost_rounds).next_delay())
     }
 
     /// Counts a lost round and releases the request on the nodes. `HomeEntry::Keep` spares its grant or queue entry at
