@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
-use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tracing::Span;
 
 use crate::acquire::held_lock::HeldLock;
@@ -257,11 +257,15 @@ impl Guard {
     /// Dropping the future cancels the work.
     pub async fn protect<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         let work_while_held = while_held(|| self.is_held(), self.span_for_work().instrument(work));
+        // The work comes first, so that no timer is set for work that ends in its first poll.
         tokio::select! {
             biased;
-            loss = self.lost() => Err(self.held.lost_error(loss)),
-            // `None` means that the hold ended before `lost` reported it.
-            output = work_while_held => output.ok_or_else(|| self.lost_error()),
+            output = work_while_held => match output {
+                Some(output) => Ok(output),
+                // The hold has ended, but the renewal task may not have noticed yet.
+                None => Err(self.lost().now_or_never().map_or_else(|| self.lost_error(), |loss| self.held.lost_error(loss))),
+            },
+            loss = async { self.lost().await } => Err(self.held.lost_error(loss)),
         }
     }
 

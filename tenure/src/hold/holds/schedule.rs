@@ -3,6 +3,7 @@
 //! A due operation waits in its [`Node`] until it fits within the concurrency limit for its [`Kind`].
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::hash::{BuildHasherDefault, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use tokio::task::JoinHandle;
 
 use super::pending_release::PendingRelease;
 use crate::base::env::{Executor, Moment, NEVER};
-use crate::base::key::Key;
+use crate::base::key::{Key, KnownHash};
 use crate::hold::hold::SharedHold;
 use crate::hold::state::{Decision, Event, State};
 use crate::record::RequestId;
@@ -23,8 +24,8 @@ const TOGETHER: Duration = Duration::from_millis(100);
 pub(crate) struct Schedule {
     /// Every hold, ordered by its next look.
     holds: BTreeMap<ByTime, Arc<SharedHold>>,
-    /// The same holds, by request. A request's IDs on the nodes of a quorum differ in their first bytes.
-    by_request: HashMap<RequestId, Arc<SharedHold>>,
+    /// The same holds, by request.
+    by_request: HashMap<OwnId, Arc<SharedHold>, BuildHasherDefault<KnownHash>>,
     /// The releases waiting for the renewal task, ordered by when they're due.
     releases: BTreeMap<ByTime, PendingRelease>,
     /// The operations that are due at each node, by [`Store::node_of`](crate::store::Store::node_of).
@@ -111,6 +112,23 @@ pub(crate) enum NextStep {
     End,
 }
 
+/// The ID of one of this client's requests. It's random, so it needs no hashing.
+#[derive(Debug, PartialEq, Eq)]
+struct OwnId(RequestId);
+
+impl OwnId {
+    /// A request's IDs on the nodes of a quorum differ in their first bytes.
+    fn of(id: RequestId) -> Self {
+        Self(id.without_attempt())
+    }
+}
+
+impl Hash for OwnId {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        hasher.write_u64(self.0.bits() as u64);
+    }
+}
+
 impl Schedule {
     pub(crate) fn next_serial(&mut self) -> u64 {
         self.last_serial += 1;
@@ -119,7 +137,7 @@ impl Schedule {
 
     /// Adds a new hold, and returns the time of its first look.
     pub(crate) fn add(&mut self, hold: &Arc<SharedHold>) -> Moment {
-        self.by_request.insert(hold.id.without_attempt(), hold.clone());
+        self.by_request.insert(OwnId::of(hold.id), hold.clone());
         let look = hold.read(State::next_look).unwrap_or(NEVER);
         self.holds.insert(ByTime { time: look, serial: hold.serial }, hold.clone());
         look
@@ -150,7 +168,7 @@ impl Schedule {
         if let Some(new_look) = new_look {
             self.holds.insert(ByTime { time: new_look, serial: hold.serial }, entry);
         } else {
-            self.by_request.remove(&hold.id.without_attempt());
+            self.by_request.remove(&OwnId::of(hold.id));
         }
     }
 
@@ -297,7 +315,7 @@ impl Schedule {
     }
 
     pub(crate) fn find(&self, id: RequestId) -> Option<Arc<SharedHold>> {
-        self.by_request.get(&id.without_attempt()).cloned()
+        self.by_request.get(&OwnId::of(id)).cloned()
     }
 
     /// Forgets the in-flight operations and makes their renewals due again. Call this when the renewal task that would

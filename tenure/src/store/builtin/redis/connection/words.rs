@@ -39,9 +39,17 @@ impl Words for Vec<u8> {
 
 #[inline]
 fn push_head(bytes: &mut Vec<u8>, type_byte: u8, count: usize) {
-    bytes.push(type_byte);
-    bytes.extend_from_slice(itoa::Buffer::new().format(count).as_bytes());
-    bytes.extend_from_slice(b"\r\n");
+    let digit = |number: usize| b'0' + (number % 10) as u8;
+    // Most words are short, and copying a fixed number of bytes needs no call to `memcpy`.
+    match count {
+        0..10 => bytes.extend_from_slice(&[type_byte, digit(count), b'\r', b'\n']),
+        10..100 => bytes.extend_from_slice(&[type_byte, digit(count / 10), digit(count), b'\r', b'\n']),
+        _ => {
+            bytes.push(type_byte);
+            bytes.extend_from_slice(itoa::Buffer::new().format(count).as_bytes());
+            bytes.extend_from_slice(b"\r\n");
+        }
+    }
 }
 
 impl Words for Vec<Cmd> {
