@@ -59,7 +59,7 @@ impl Exchange {
             Operation { holds: holds.clone(), request: request.clone(), purpose, op, first_sent: OnceLock::new() };
         let operation = Arc::new(operation);
         let of_task = operation.clone();
-        let progress = holds.store.executor().start(|| run(of_task));
+        let progress = holds.store.start(|| run(of_task));
         Self { progress, operation, runtime: env::runtime_id() }
     }
 

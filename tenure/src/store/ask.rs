@@ -43,7 +43,7 @@ where
         let ending = attempt::carry_out(&task_store, plan, send_batch).await;
         ending.into_timely_result(&task_store)
     };
-    store.executor().start(make_work).await
+    store.start(make_work).await
 }
 
 pub(crate) fn apply<'a>(

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tenure::internals::Lending;
 use tenure::{Client, Guard, Lock};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -57,7 +58,10 @@ async fn work(order: Order) {
             Err(_) => sleep(Duration::from_millis(50)).await,
         }
     };
+    // Every run mixes all three.
+    let lending = [Lending::Always, Lending::Never, Lending::WhenBusy][order.process as usize % 3];
     let locks = Client::builder(store)
+        .lending(lending)
         .op_timeout(OP_TIMEOUT)
         .ttl(order.ttl)
         .queue_ttl(order.ttl)

@@ -14,6 +14,8 @@
 //! A test is named `store::promise`. Those named `long_incident::store::promise` check each promise again after an incident. The
 //! catalog says when a check runs, and what it weighs. `cargo xtask` gives each store a process, and so its own thread of tenure.
 //!
+//! On Redis, `lent_store::promise` and `long_unlent_store::promise` force the client's loans on and off.
+//!
 //! A slow machine must not make a check fail. So a check never demands that something is quick. It asks the store after a time has
 //! certainly passed, or it sets the alternative to a notification far beyond its patience.
 //!
@@ -41,6 +43,7 @@ use std::time::Duration;
 use libtest_mimic::{Arguments, Trial};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tenure::ErrorKind;
+use tenure::internals::Lending;
 
 use crate::catalog::{Effect, Promise, Runs, promises};
 use crate::deployment::incident::Incident;
@@ -60,21 +63,35 @@ fn main() -> ExitCode {
 
     let mut trials = vec![trial("the_table_of_guarantees_is_current".to_owned(), table::check)];
     for kind in Kind::ALL {
-        trials.extend(promise_trials(kind, None));
-        trials.push(declare(
-            trial(format!("{}::workload", kind.name()), move || run(workload::play(kind))),
-            kind,
-            false,
-            4,
-        ));
+        trials.extend(promise_trials(kind, None, Lending::WhenBusy));
+        trials.push(workload_trial(kind, Lending::WhenBusy));
+        if matches!(kind, Kind::Redis | Kind::Sentinel | Kind::Cluster) {
+            for lending in [Lending::Always, Lending::Never] {
+                trials.extend(promise_trials(kind, None, lending));
+                trials.push(workload_trial(kind, lending));
+            }
+        }
         for incident in Incident::ALL.into_iter().filter(|incident| incident.can_happen_to(kind)) {
             trials.push(survival_trial(kind, incident));
             if incident != Incident::WrongClock {
-                trials.extend(promise_trials(kind, Some(incident)));
+                trials.extend(promise_trials(kind, Some(incident), Lending::WhenBusy));
             }
         }
     }
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
+}
+
+fn prefix_for(lending: Lending) -> &'static str {
+    match lending {
+        Lending::WhenBusy => "",
+        Lending::Always => "lent_",
+        Lending::Never => "long_unlent_",
+    }
+}
+
+fn workload_trial(kind: Kind, lending: Lending) -> Trial {
+    let name = format!("{}{}::workload", prefix_for(lending), kind.name());
+    declare(trial(name, move || run(workload::play(kind, lending))), kind, lending == Lending::Never, 4)
 }
 
 /// Each change runs those in which the client itself has to deal with several servers, and one for each other topology.
@@ -93,7 +110,7 @@ fn survival_trial(kind: Kind, incident: Incident) -> Trial {
 }
 
 /// All promises on one set of servers, which starts with the first check and ends with the last.
-fn promise_trials(kind: Kind, incident: Option<Incident>) -> impl Iterator<Item = Trial> {
+fn promise_trials(kind: Kind, incident: Option<Incident>, lending: Lending) -> impl Iterator<Item = Trial> {
     let start = move || {
         let deployment = Deployment::start(kind, incident, LONGEST_TTL);
         incident.inspect(|incident| incident.begin(&deployment));
@@ -102,6 +119,9 @@ fn promise_trials(kind: Kind, incident: Option<Incident>) -> impl Iterator<Item 
     let deployment = Arc::new(LazyLock::new(start));
     promises().filter_map(move |promise| {
         let prefix = match (incident, promise.runs) {
+            (None, Runs::Always) => prefix_for(lending).to_owned(),
+            (None, _) if lending == Lending::Always => "long_lent_".to_owned(),
+            (None, _) if lending == Lending::Never => prefix_for(lending).to_owned(),
             (Some(incident), Runs::Always) => format!("long_{}::", incident.name()),
             (Some(_), _) => return None,
             (None, Runs::Once) if matches!(kind, Kind::Sentinel | Kind::Cluster | Kind::PostgresQuorum) => {
@@ -112,13 +132,14 @@ fn promise_trials(kind: Kind, incident: Option<Incident>) -> impl Iterator<Item 
         };
         let (deployment, effect) = (deployment.clone(), promise.effect_on(kind, incident));
         let name = format!("{prefix}{}::{}", kind.name(), promise.name);
-        let trial = trial(name, move || check(promise, Arc::clone(&deployment), effect));
-        (effect != Some(Effect::NotKept)).then(|| declare(trial, kind, !prefix.is_empty(), promise.weight))
+        let trial = trial(name, move || check(promise, Arc::clone(&deployment), effect, lending));
+        (effect != Some(Effect::NotKept)).then(|| declare(trial, kind, prefix.starts_with("long_"), promise.weight))
     })
 }
 
-fn check(promise: &Promise, deployment: Arc<Deployment>, effect: Option<Effect>) {
-    let world = World::new(deployment, effect);
+fn check(promise: &Promise, deployment: Arc<Deployment>, effect: Option<Effect>, lending: Lending) {
+    let mut world = World::new(deployment, effect);
+    world.lending = lending;
     let result = run(async { tokio::time::timeout(HANGS, (promise.check)(&world)).await }).expect("the check hangs");
     match effect {
         Some(Effect::Unsupported) => assert_eq!(result.map_err(|error| error.kind()), Err(ErrorKind::Unsupported)),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use tenure::internals::Lending;
 use tenure::store::{Quorum, Store};
 use tenure::{Client, ClientBuilder, EventKind, Key, Result};
 use testkit::Link;
@@ -30,6 +31,7 @@ pub(crate) struct World {
     pub(crate) deployment: Arc<Deployment>,
     /// The exception that the catalog declares for this promise on this store.
     effect: Option<Effect>,
+    pub(crate) lending: Lending,
 }
 
 /// A client, and its link to each server.
@@ -40,7 +42,7 @@ pub(crate) struct FarClient {
 
 impl World {
     pub(crate) fn new(deployment: Arc<Deployment>, effect: Option<Effect>) -> Self {
-        Self { deployment, effect }
+        Self { deployment, effect, lending: Lending::default() }
     }
 
     /// The world of a check that needs servers of its own.
@@ -54,7 +56,7 @@ impl World {
     }
 
     pub(crate) async fn builder(&self) -> ClientBuilder {
-        builder(patiently(async || self.deployment.open().await).await.unwrap())
+        builder(patiently(async || self.deployment.open().await).await.unwrap()).lending(self.lending)
     }
 
     pub(crate) async fn far_client(&self) -> FarClient {
@@ -64,7 +66,7 @@ impl World {
     pub(crate) async fn far_client_with(&self, limits: Limits) -> FarClient {
         let links = self.deployment.links();
         let store = patiently(async || self.deployment.open_through(&links, limits).await).await.unwrap();
-        FarClient { client: builder(store).build().unwrap(), links }
+        FarClient { client: builder(store).lending(self.lending).build().unwrap(), links }
     }
 
     /// Runs an incident or other work that blocks its thread.

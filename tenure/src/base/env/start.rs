@@ -17,6 +17,7 @@ use tokio::task::coop::{cooperative, unconstrained};
 use tokio::task::yield_now;
 
 use super::Trace;
+use super::loan::{Direct, NextStep};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::process::PerProcess;
 
@@ -25,8 +26,38 @@ type ResultOrPanic<T> = thread::Result<Result<T>>;
 /// A handle to the result of some work. Dropping it cancels the work. If the work panics, so does this future.
 pub(crate) enum Started<T> {
     InRuntime(oneshot::Receiver<ResultOrPanic<T>>),
-    /// Unlike a tokio task, this can be polled for the first time on any thread.
-    OnThread(FallibleTask<ResultOrPanic<T>>),
+    OnThread(OnThread<T>),
+}
+
+pub(crate) struct OnThread<T> {
+    /// `None` unless the caller runs the steps. It's dropped first, so that tenure's thread drops cancelled work.
+    direct: Option<Direct>,
+    runtime: &'static Handle,
+    /// Unlike a tokio task, this can be polled on any thread.
+    task: FallibleTask<ResultOrPanic<T>>,
+}
+
+impl<T> OnThread<T> {
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<ResultOrPanic<T>>> {
+        if let Some(direct) = &self.direct
+            && !self.task.is_finished()
+        {
+            match direct.next_step(context.waker()) {
+                NextStep::Ready(step) => {
+                    run_inline(step, self.runtime);
+                    // Polling the unfinished task would make its last step wake the caller that is running it.
+                    if !self.task.is_finished() {
+                        return Poll::Pending;
+                    }
+                }
+                NextStep::NotYet => return Poll::Pending,
+                NextStep::TakenBack => {}
+            }
+        }
+        self.direct = None;
+        // Without `cooperative`, a caller whose operations all complete immediately would starve other tasks.
+        cooperative(&mut self.task).poll_unpin(context)
+    }
 }
 
 impl<T> Future for Started<T> {
@@ -35,8 +66,7 @@ impl<T> Future for Started<T> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<T>> {
         let finished = match &mut *self {
             Self::InRuntime(receiver) => ready!(receiver.poll_unpin(context)).ok(),
-            // Without `cooperative`, a caller whose operations all complete immediately would starve other tasks.
-            Self::OnThread(task) => ready!(cooperative(task).poll_unpin(context)),
+            Self::OnThread(work) => ready!(work.poll(context)),
         };
         let Some(result_or_panic) = finished else {
             let message = "the runtime that was running this operation has shut down. Try again";
@@ -80,8 +110,12 @@ const MAX_BATCH: usize = 32;
 /// The work runs on `thread_runtime`, the runtime on tenure's thread, or on the caller's runtime if that is `None`.
 ///
 /// Unless tenure's thread is busy, the first step runs inline. That way the program's thread sends the request, and
-/// tenure's thread only wakes up for the reply.
-pub(super) fn start_on<T, F>(thread_runtime: Option<&Handle>, make_work: impl FnOnce() -> F) -> Started<T>
+/// tenure's thread only wakes up for the reply. With `direct`, the caller runs [all steps](super::loan).
+pub(super) fn start_on<T, F>(
+    thread_runtime: Option<&'static Handle>,
+    direct: Option<Direct>,
+    make_work: impl FnOnce() -> F,
+) -> Started<T>
 where
     T: Send + 'static,
     F: Future<Output = Result<T>> + Send + 'static,
@@ -96,21 +130,32 @@ where
     let queue = new_queue_sender(runtime);
     // Each operation in flight keeps one sender, in its `queue_step`.
     let is_thread_busy = queue.strong_count() > FEW_OPERATIONS;
+    let direct_entry = direct.as_ref().map(Direct::entry);
     let queue_step = move |step| {
-        let _ = queue.send(step);
+        let step_for_thread = match &direct_entry {
+            Some(entry) => entry.offer(step),
+            None => Some(step),
+        };
+        if let Some(step) = step_for_thread {
+            let _ = queue.send(step);
+        }
     };
 
     // The work isn't a tokio task, so it must not yield just because the task polling it is out of coop budget.
     let make_task = |_: &()| unconstrained(AssertUnwindSafe(trace.for_task(make_work())).catch_unwind());
     let (first_step, task) = async_task::Builder::new().spawn(make_task, queue_step);
-    if is_thread_busy {
-        first_step.schedule();
-    } else {
-        // Any timers that the step creates must belong to the runtime on tenure's thread.
-        let _entered = runtime.enter();
-        first_step.run();
+    match &direct {
+        Some(direct) => direct.in_loan(|| run_inline(first_step, runtime)),
+        None if is_thread_busy => first_step.schedule(),
+        None => run_inline(first_step, runtime),
     }
-    Started::OnThread(task.fallible())
+    Started::OnThread(OnThread { direct, runtime, task: task.fallible() })
+}
+
+fn run_inline(step: Runnable, thread_runtime: &Handle) {
+    // Any timers that the step creates must belong to the runtime on tenure's thread.
+    let _entered = thread_runtime.enter();
+    step.run();
 }
 
 /// Returns a new sender for the run queue on tenure's thread. The first call spawns the task that drains it.

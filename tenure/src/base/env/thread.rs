@@ -23,6 +23,7 @@ use tokio::task::JoinHandle;
 use tracing::Level;
 use tracing::level_filters::LevelFilter;
 
+use super::loan::Direct;
 use super::start::{Started, split_into_task_and_result, start_on};
 use super::{Trace, spawn_thread};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -45,7 +46,6 @@ thread_local! {
     static IS_OWN_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
-#[cfg(feature = "redis")]
 pub(crate) fn is_own_thread() -> bool {
     IS_OWN_THREAD.get()
 }
@@ -74,11 +74,20 @@ impl Executor {
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
+        self.start_with(None, make_work)
+    }
+
+    /// Like [`start`](Self::start), for work that may be [direct](super::loan).
+    pub(crate) fn start_with<T, F>(self, direct: Option<Direct>, make_work: impl FnOnce() -> F) -> Started<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
         let thread_runtime = match self {
             Self::OwnThread => own_runtime().ok(),
             Self::Caller => None,
         };
-        start_on(thread_runtime, make_work)
+        start_on(thread_runtime, direct, make_work)
     }
 
     /// Spawns a task that logs to the caller's subscriber. Returns `None` if there's no [runtime](Self::runtime).

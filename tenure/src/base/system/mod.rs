@@ -54,3 +54,13 @@ pub(crate) fn keep_alive(stream: &tokio::net::TcpStream, ack_timeout: std::time:
     let probes = probes.with_interval(Duration::from_secs(1));
     let _ = socket.set_tcp_keepalive(&probes);
 }
+
+/// Returns how many `write` system calls the calling thread has made. Only Linux tells us, from memory, so this doesn't
+/// block.
+pub(in crate::base) fn writes_of_this_thread() -> Option<u64> {
+    if cfg!(not(target_os = "linux")) {
+        return None;
+    }
+    let counters = std::fs::read_to_string("/proc/thread-self/io").ok()?;
+    counters.lines().find_map(|line| line.strip_prefix("syscw: "))?.parse().ok()
+}

@@ -14,6 +14,7 @@
 //! | `inspect.rs`, `commands.rs` | server access for `tenure doctor` and `tenure-transactions` |
 //! | `legacy.rs` | the reader of an older stored format, kept next to the code for the current one |
 
+use std::any::Any;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
@@ -22,7 +23,7 @@ use self::driver::{Code, Driver};
 use super::shared::scheme::Scheme;
 use super::shared::url::{Url, refuse_quotes};
 use super::shared::{Properties, Store};
-use super::wrappers::Lazy;
+use super::wrappers::{Breaker, Lazy};
 use crate::base::env::{Executor, Moment};
 use crate::base::error::{Error, Result, invalid};
 
@@ -160,10 +161,25 @@ pub(crate) fn properties(store: &dyn Store) -> Properties {
 #[cfg_attr(not(feature = "redis"), expect(unused_variables, reason = "only Redis has such notifications"))]
 pub(crate) fn trusted_since(store: &dyn Store) -> Option<Moment> {
     #[cfg(feature = "redis")]
-    if let Some(redis) = (store as &dyn std::any::Any).downcast_ref::<redis::Redis>() {
+    if let Some(redis) = (store as &dyn Any).downcast_ref::<redis::Redis>() {
         return redis.trusted_since();
     }
     None
+}
+
+/// Whether a client may lend this store's work to the program's runtime. Only Redis connections can be lent.
+///
+/// This goes by the store's type too, because the application's own stores and wrappers must stay on tenure's thread.
+pub(crate) fn allows_loans(store: &dyn Store) -> bool {
+    let store = store as &dyn Any;
+    #[cfg(feature = "redis")]
+    if store.is::<redis::Redis>() {
+        return true;
+    }
+    if let Some(lazy) = store.downcast_ref::<Lazy>() {
+        return lazy.opened_store().is_some_and(allows_loans);
+    }
+    store.downcast_ref::<Breaker>().is_some_and(|breaker| allows_loans(breaker.wrapped_store()))
 }
 
 /// Returns the properties for a store when only its [`kind`](crate::store::Capabilities::kind) is known. It may be the

@@ -93,6 +93,10 @@ impl Lazy {
         }))
     }
 
+    pub(in crate::store) fn opened_store(&self) -> Option<&dyn Store> {
+        self.0.store.get().map(Arc::as_ref)
+    }
+
     /// Returns the store, first waiting for an attempt to open it if necessary.
     async fn store(&self) -> Result<&dyn Store> {
         if self.0.store.get().is_none() {

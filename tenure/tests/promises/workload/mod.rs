@@ -14,6 +14,7 @@ mod round;
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
+use tenure::internals::Lending;
 
 use crate::catalog::EXPIRES_LATE;
 use crate::deployment::{Deployment, Kind};
@@ -22,8 +23,10 @@ use crate::world::World;
 /// Rounds wait more than they work.
 const AT_ONCE: usize = 4;
 
-pub(crate) async fn play(kind: Kind) {
-    let world = World::new(Arc::new(Deployment::start_with_long_retention(kind)), EXPIRES_LATE.effect_on(kind, None));
+pub(crate) async fn play(kind: Kind, lending: Lending) {
+    let mut world =
+        World::new(Arc::new(Deployment::start_with_long_retention(kind)), EXPIRES_LATE.effect_on(kind, None));
+    world.lending = lending;
     // Two stores play all mixes. The others play the first four, to save time.
     let usual = if matches!(kind, Kind::Redis | Kind::Postgres) { round::MIXES.len() as u64 } else { 4 };
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));

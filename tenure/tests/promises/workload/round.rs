@@ -189,7 +189,7 @@ async fn connect(world: &World, way: Way) -> Machine {
     if let Way::Repeating { seed } = way {
         store = Arc::new(Wrapper { store, intercept: Repeats::new(seed) });
     }
-    let client = Client::builder(store).build().unwrap();
+    let client = Client::builder(store).lending(world.lending).build().unwrap();
     Machine { client, links, calm_until: Cell::new(Instant::now()) }
 }
 

@@ -9,6 +9,8 @@ mod hosted;
 mod joined;
 mod late_answers;
 mod listing;
+#[cfg(target_os = "linux")]
+mod loans;
 mod masters;
 mod notes;
 mod notifications;

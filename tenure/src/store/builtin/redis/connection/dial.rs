@@ -9,7 +9,8 @@ use futures_util::future::BoxFuture;
 use redis::{Cmd, ConnectionAddr, Value};
 
 use super::role::Identity;
-use super::socket::{OnEvent, Socket, Stream, ignore_events};
+use super::socket::{OnEvent, Socket, ignore_events};
+use super::stream::{self, Stream};
 use crate::base::env::{Env, Executor};
 use crate::base::error::{Cause, Error, ErrorKind, Result};
 use crate::base::system;
@@ -242,7 +243,8 @@ fn open_stream<'a>(config: &'a Config, env: &'a Env) -> BoxFuture<'a, Result<Box
         let (host, port) = match config.address()? {
             #[cfg(unix)]
             ConnectionAddr::Unix(path) => {
-                return Ok(Box::new(tokio::net::UnixStream::connect(path).await.map_err(to_error)?) as Box<dyn Stream>);
+                let stream = tokio::net::UnixStream::connect(path).await.and_then(stream::from_unix);
+                return Ok(Box::new(stream.map_err(to_error)?) as Box<dyn Stream>);
             }
             ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => (host, *port),
             // A Unix socket address, on a platform without them.
@@ -254,6 +256,7 @@ fn open_stream<'a>(config: &'a Config, env: &'a Env) -> BoxFuture<'a, Result<Box
         let stream = net::dial::tcp(env, &reached.host, reached.port).await.map_err(to_error)?;
         // Lets the OS detect that the server's host is gone.
         system::keep_alive(&stream, config.response_timeout);
+        let stream = stream::from_tcp(stream).map_err(to_error)?;
 
         let Some(tls) = &config.tls else { return Ok(Box::new(stream) as Box<dyn Stream>) };
         let connector = Connector::load(tls).await?;

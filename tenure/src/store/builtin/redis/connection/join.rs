@@ -140,6 +140,13 @@ impl<P, T> BySlot<P, T> {
 }
 
 impl<T> Tasks<T> {
+    pub(super) fn len(&self) -> usize {
+        match self {
+            Self::One(_) => 1,
+            Self::Tick(tasks) | Self::Call(tasks) => tasks.len(),
+        }
+    }
+
     /// Gives each task its own replies.
     pub(super) fn answer(self, mut replies: Replies, mut give: impl FnMut(T, Replies)) {
         match self {

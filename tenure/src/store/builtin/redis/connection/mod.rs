@@ -1,6 +1,6 @@
 //! A single connection to a single Redis server. `topologies/` decides where to connect and when to reconnect.
 //!
-//! `dial.rs` opens a socket (`socket.rs`), which parses replies with `resp.rs` and detects missing ones with
+//! `dial.rs` opens a socket (`socket.rs`) on a stream (`stream.rs`). It parses replies with `resp.rs` and detects missing ones with
 //! `silence.rs`. `user_connection.rs` uses the application's connection instead. `transport.rs` defines the trait for
 //! sending commands. `role.rs` and `data_loss.rs` determine whether the server may grant locks.
 //!
@@ -18,6 +18,7 @@ pub(super) mod resp;
 pub(super) mod role;
 pub(super) mod silence;
 pub(super) mod socket;
+mod stream;
 pub(super) mod transport;
 pub(super) mod user_connection;
 pub(super) mod vote;

@@ -56,6 +56,11 @@ impl Silence {
         self.under_way
     }
 
+    /// How long a reply has been outstanding without any data arriving.
+    pub(super) fn quiet_for(&self, now: Moment) -> Duration {
+        if self.under_way == 0 { Duration::ZERO } else { now - self.quiet_since }
+    }
+
     /// Counts a request, and times it unless another is being timed. `now` is lazy because most calls don't need it.
     pub(super) fn record_request(&mut self, now: impl FnOnce() -> Moment) {
         self.under_way += 1;

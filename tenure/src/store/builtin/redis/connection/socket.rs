@@ -7,31 +7,37 @@
 //! ```
 //!
 //! A *request* is the commands of one calling task, and is in flight until that task has all its replies. The
-//! *socket's task* runs in the background. It reads all replies, and writes what the calling tasks have not written
-//! themselves.
+//! socket's *driver* reads all replies, and writes what the calling tasks have not written themselves. `socket/task.rs`
+//! explains who that is.
 //!
 //! The `redis` crate encodes and decodes rare commands and replies, but we don't use its connection: a lock and
 //! release cost two to three times as much CPU time there, measured with 128 tasks on one connection. It also
 //! mixes up replies when a server ends a subscription on its own, as a cluster node does.
 
+mod buffered;
+mod lendable;
+mod task;
+
 use std::collections::VecDeque;
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use redis::{Cmd, PushKind, ServerError, Value};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, WriteHalf};
-use tokio::sync::{Notify, oneshot, watch};
-use tracing::Level;
+use smallvec::SmallVec;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
+use self::buffered::Buffered;
+use self::lendable::Lendable;
+use self::task::Task;
 use super::join::{Batch, Replies, Tasks};
 use super::part::Part;
 use super::resp;
 use super::silence::{Silence, Standing};
+use super::stream::Stream;
 use crate::base::env;
-use crate::base::env::{Env, Executor, Moment};
+use crate::base::env::{Env, Executor, Loan, Moment};
 use crate::base::process::Process;
 use crate::base::sync::Mutex;
 use crate::base::time_limit::caller_has_timer;
@@ -41,15 +47,18 @@ use crate::store::shared::net::tls;
 /// Our end of a connection. Dropping it closes the connection.
 pub(crate) struct Socket {
     shared: Arc<Shared>,
-    process: Process,
     /// Whether the server speaks RESP3. With RESP2, a subscribed connection accepts no other commands.
     pub(crate) has_pushes: bool,
 }
 
 struct Shared {
     env: Env,
+    process: Process,
     state: Mutex<State>,
-    wake_writer: Notify,
+    stream: Lendable<Box<Buffered>>,
+    pushes: mpsc::UnboundedSender<Push>,
+    /// Tells the socket's task that `State::loan` has been set.
+    wake_lender: Notify,
     wake_silence_timer: Notify,
     server: Arc<KnownServer>,
     response_timeout: Duration,
@@ -61,8 +70,12 @@ struct State {
     unsent: Vec<u8>,
     /// Operations queued after `unsent`, which are batched when written.
     batch: Batch<ReplyTo>,
-    /// `None` while the socket's task writes.
-    writer: Option<Writer>,
+    /// The number of requests since the last write.
+    unwritten: usize,
+    /// The number of requests that were in flight when the latest replies came.
+    recently_under_way: usize,
+    /// The loan that the socket is part of, or is about to join.
+    loan: Option<Arc<Loan>>,
     is_silence_timer_running: bool,
     waiting: VecDeque<Waiting>,
     /// Counts the tasks in both `waiting` and `batch`.
@@ -79,14 +92,9 @@ struct State {
     unclaimed_reply: Option<Value>,
 }
 
-type Writer = WriteHalf<Box<dyn Stream>>;
-
 /// With at most this many requests in flight, the calling thread writes its request itself, unbatched. Beyond that,
 /// sharing a write is faster.
 const FEW_REQUESTS: usize = 2;
-
-/// The initial size of the read buffer, which grows as needed.
-const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 type ReplyTo = oneshot::Sender<Replies>;
 
@@ -100,6 +108,9 @@ struct Waiting {
     tasks: Tasks<ReplyTo>,
 }
 
+/// The entries whose replies are complete.
+type Answered = SmallVec<Waiting, 2>;
+
 /// When a task's replies are complete.
 #[derive(Clone, Copy)]
 enum Until {
@@ -108,10 +119,6 @@ enum Until {
     /// server may reject `PING`, but never `HELLO`.
     ReplyToHello,
 }
-
-/// A TCP or Unix connection, perhaps with TLS.
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
 /// An unsolicited message from the server.
 pub(crate) struct Push {
@@ -156,18 +163,22 @@ impl Socket {
         response_timeout: Duration,
         on_event: OnEvent,
     ) -> Self {
+        let (push_sender, pushes) = mpsc::unbounded_channel();
         let shared = Arc::new(Shared {
             env,
+            process: Process::current(),
             state: Mutex::new(State::new(response_timeout)),
-            wake_writer: Notify::new(),
+            stream: Lendable::new(Box::new(Buffered::new(stream))),
+            pushes: push_sender,
+            wake_lender: Notify::new(),
             wake_silence_timer: Notify::new(),
             server: KnownServer::find_or_create(server),
             response_timeout,
             standing: watch::Sender::default(),
         });
 
-        Executor::OwnThread.spawn(Task { shared: shared.clone(), on_event }.run(stream));
-        Self { shared, process: Process::current(), has_pushes: false }
+        Executor::OwnThread.spawn(Task { shared: shared.clone(), on_event, pushes }.run());
+        Self { shared, has_pushes: false }
     }
 
     /// Sends commands in one write, and returns their replies in order. Server errors are returned as replies.
@@ -198,15 +209,10 @@ impl Socket {
     /// Sends one lock operation. If it can't be written right away, it's batched with others in the same cluster slot.
     pub(crate) fn join(&self, part: Part) -> Submitted {
         self.submit(move |state, reply_to| {
-            let stays_alone = state.may_write_now();
-            if stays_alone || !state.batch.has_room_for(&part) {
+            if !state.batch.has_room_for(&part) {
                 state.enqueue_batch();
             }
             state.batch.add(part, reply_to);
-            if stays_alone {
-                // `write_now` only looks at `unsent`.
-                state.enqueue_batch();
-            }
         })
     }
 
@@ -229,15 +235,24 @@ impl Socket {
         }
 
         state.silence.record_request(|| self.shared.env.now());
-        if !state.is_silence_timer_running {
-            state.is_silence_timer_running = true;
+        let must_start_timer = !std::mem::replace(&mut state.is_silence_timer_running, true);
+        add_commands(&mut state, reply_to);
+        state.unwritten += 1;
+        let had_loan = state.loan.is_some();
+        let is_direct = env::with_current_loan(|loan| state.join_loan(loan)).is_some();
+        let may_write_now = state.may_write_now(is_direct);
+        drop(state);
+
+        let is_written =
+            may_write_now && self.shared.stream.try_take().is_some_and(|mut stream| self.shared.write_now(&mut stream));
+        if !is_written {
+            self.shared.stream.wake_driver();
+        }
+        if must_start_timer {
             self.shared.wake_silence_timer.notify_one();
         }
-
-        add_commands(&mut state, reply_to);
-        let is_all_written = state.write_now();
-        if !is_all_written {
-            self.shared.wake_writer.notify_one();
+        if is_direct && !had_loan {
+            self.shared.wake_lender.notify_one();
         }
         Submitted(Some(replies))
     }
@@ -308,43 +323,9 @@ impl Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         // After a fork, the connection belongs to the parent.
-        if !self.process.has_forked() {
+        if !self.shared.process.has_forked() {
             self.close();
         }
-    }
-}
-
-/// The task that writes and reads, on tenure's own thread. The connection ends with it.
-struct Task {
-    shared: Arc<Shared>,
-    on_event: OnEvent,
-}
-
-impl Task {
-    async fn run(self, stream: Box<dyn Stream>) {
-        let result = tokio::select! {
-            biased;
-            result = self.shared.write_and_read(stream, &self.on_event) => result,
-            never = self.shared.watch_for_silence() => never,
-        };
-
-        if let Err(error) = result {
-            let mut state = self.shared.state.lock();
-            state.tls_error = tls::copy_failure(&error);
-            // If the connection was already closed, keep the first reason.
-            state.ended.get_or_insert(error.kind());
-            drop(state);
-            env::log(Level::DEBUG, move || tracing::debug!(%error, "a connection to Redis has ended"));
-        }
-    }
-}
-
-impl Drop for Task {
-    fn drop(&mut self) {
-        // Tell the owner before rejecting requests. Otherwise it would keep handing out this socket, failing requests
-        // that could have waited for the next connection.
-        (self.on_event)(Event::Ended);
-        self.shared.close();
     }
 }
 
@@ -353,7 +334,9 @@ impl State {
         Self {
             unsent: Vec::new(),
             batch: Batch::default(),
-            writer: None,
+            unwritten: 0,
+            recently_under_way: 0,
+            loan: None,
             is_silence_timer_running: false,
             waiting: VecDeque::new(),
             silence: Silence::new(response_timeout),
@@ -391,35 +374,49 @@ impl State {
         });
     }
 
-    fn may_write_now(&self) -> bool {
-        self.writer.is_some() && self.silence.under_way() <= FEW_REQUESTS
+    fn join_loan(&mut self, loan: &Arc<Loan>) {
+        let joined_loan = self.loan.get_or_insert_with(|| loan.clone());
+        // Clients that share a store have their own loans, and only one runtime can have the socket.
+        if joined_loan.runtime.id() != loan.runtime.id() {
+            joined_loan.end();
+            loan.end();
+        }
     }
 
-    /// Writes `unsent` from the calling task if few requests are in flight, which is faster than waking the socket's
-    /// task. If this returns `false`, that task must write the rest and handle any stream error.
-    fn write_now(&mut self) -> bool {
+    fn has_unsent(&self) -> bool {
+        !self.unsent.is_empty() || !self.batch.is_empty()
+    }
+
+    /// Whether the calling task writes, which is faster than waking the driver if few requests are in flight.
+    fn may_write_now(&self, is_direct: bool) -> bool {
         // On tenure's own thread, waking the socket's task is cheap, and it writes for all ready tasks at once.
-        if !self.may_write_now() || env::is_own_thread() {
+        if env::is_own_thread() {
             return false;
         }
-
-        let Some(writer) = &mut self.writer else { return false };
-        let mut writer = Pin::new(writer);
-        // This never waits for the stream, so it needs no waker.
-        let mut context = Context::from_waker(Waker::noop());
-        let Poll::Ready(Ok(written)) = writer.as_mut().poll_write(&mut context, &self.unsent) else { return false };
-        self.unsent.drain(..written);
-        if !self.unsent.is_empty() {
-            return false;
+        if !is_direct {
+            return self.silence.under_way() <= FEW_REQUESTS;
         }
-
-        let flushed = writer.poll_flush(&mut context);
-        matches!(flushed, Poll::Ready(Ok(())))
+        // When all replies come at once, few requests are in flight, but their tasks are about to send more.
+        let tasks = self.recently_under_way.max(self.silence.under_way());
+        // Writing for half of them lets the server work for one half while the client works for the other.
+        tasks <= FEW_REQUESTS || 2 * self.unwritten >= tasks
     }
 
-    /// Adds a reply to the oldest `waiting` entry. If that completes the entry, delivers its replies. Returns the
-    /// number of tasks completed.
-    fn add_reply(&mut self, reply: Value) -> io::Result<usize> {
+    /// Sorts the complete values in `received` into `answered` and `pushes`, and returns the number of bytes consumed.
+    fn add_replies(&mut self, received: &[u8], answered: &mut Answered, pushes: &mut Vec<Push>) -> io::Result<usize> {
+        let mut used_bytes = 0;
+        while let Some((value, length)) = resp::parse(&received[used_bytes..])? {
+            used_bytes += length;
+            match value {
+                Value::Push { kind, data } => pushes.push(Push { kind, data }),
+                reply => answered.extend(self.add_reply(reply)?),
+            }
+        }
+        Ok(used_bytes)
+    }
+
+    /// Adds a reply to the oldest `waiting` entry. If that completes the entry, removes and returns it.
+    fn add_reply(&mut self, reply: Value) -> io::Result<Option<Waiting>> {
         let Some(oldest) = self.waiting.front_mut() else {
             // A server that turns a client away sends an unsolicited error. Keep it to explain the disconnect.
             self.unclaimed_reply = Some(reply);
@@ -435,19 +432,7 @@ impl State {
             Until::ReplyToHello => matches!(&reply, Value::Map(_)),
         };
         oldest.replies.push(reply);
-        if !is_last {
-            return Ok(0);
-        }
-
-        let mut answered_tasks = 0;
-        if let Some(Waiting { replies, tasks, .. }) = self.waiting.pop_front() {
-            tasks.answer(replies, |reply_to, its_replies| {
-                answered_tasks += 1;
-                // Sending fails if the task has given up.
-                let _ = reply_to.send(its_replies);
-            });
-        }
-        Ok(answered_tasks)
+        Ok(if is_last { self.waiting.pop_front() } else { None })
     }
 }
 
@@ -468,10 +453,9 @@ impl Shared {
         // Dropping the senders fails all waiting tasks.
         state.waiting.clear();
         state.batch = Batch::default();
-        state.writer = None;
+        state.unsent.clear();
         drop(state);
-        // The socket's task exits when it finds no writer.
-        self.wake_writer.notify_one();
+        self.stream.wake_driver();
     }
 
     /// All requests share one timer, because a timer per request would cost more than the command.
@@ -502,115 +486,66 @@ impl Shared {
         });
     }
 
-    /// Runs until the connection ends. Returns `Ok` if we closed it.
-    async fn write_and_read(&self, stream: Box<dyn Stream>, on_event: &OnEvent) -> io::Result<()> {
-        let (mut reader, writer) = tokio::io::split(stream);
-        self.state.lock().writer = Some(writer);
-        let mut received = Vec::with_capacity(READ_BUFFER_BYTES);
-        let mut outgoing = Vec::new();
-
-        loop {
-            tokio::select! {
-                biased;
-                read = reader.read_buf(&mut received) => {
-                    if read? == 0 {
-                        return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
-                    }
-                    let used_bytes = self.deliver(&received, on_event)?;
-                    received.drain(..used_bytes);
-                }
-                // A task has left commands for us to write, or has closed the connection.
-                () = self.wake_writer.notified() => {
-                    // With several requests in flight, more commands are likely to follow. Yield so that they can share
-                    // this write.
-                    let under_way = self.state.lock().silence.under_way();
-                    if under_way > 1 {
-                        tokio::task::yield_now().await;
-                    }
-
-                    let Some(mut writer) = self.take_writer_and_unsent(&mut outgoing) else {
-                        return Ok(());
-                    };
-                    let limit = self.server.adaptive_timeout(self.response_timeout);
-                    let Some(written) = self.env.timeout(limit, write_and_flush(&mut writer, &outgoing)).await else {
-                        return Err(io::Error::from(io::ErrorKind::TimedOut));
-                    };
-                    if let Err(error) = written {
-                        // The server may have said why before it hung up.
-                        if let Some(read) = self.env.timeout(limit, reader.read_buf(&mut received)).await {
-                            read?;
-                        }
-                        self.deliver(&received, on_event)?;
-                        return Err(error);
-                    }
-
-                    outgoing.clear();
-                    let mut state = self.state.lock();
-                    if state.is_closed {
-                        return Ok(());
-                    }
-                    state.writer = Some(writer);
-                }
-            }
-        }
-    }
-
-    /// Moves all unsent commands into the empty `buffer`, and takes the writer so that no other task can write. Returns
-    /// `None` if the connection is closed.
-    fn take_writer_and_unsent(&self, buffer: &mut Vec<u8>) -> Option<Writer> {
+    /// Writes all commands without waiting. If this returns `false`, the socket's task must write the rest and handle
+    /// any error.
+    fn write_now(&self, stream: &mut Buffered) -> bool {
         let mut state = self.state.lock();
+        if state.is_closed {
+            return true;
+        }
         state.enqueue_batch();
-        std::mem::swap(&mut state.unsent, buffer);
-        state.writer.take()
+        state.unwritten = 0;
+        stream.add_outgoing(&mut state.unsent);
+        drop(state);
+
+        // This never waits for the stream, so it needs no waker.
+        let written = stream.poll_write(&mut Context::from_waker(Waker::noop()));
+        matches!(written, Poll::Ready(Ok(())))
     }
 
-    /// Dispatches the complete replies and pushes in `received`, and returns the number of bytes consumed. Closes a
-    /// retired connection after its last reply.
-    fn deliver(&self, received: &[u8], on_event: &OnEvent) -> io::Result<usize> {
-        let mut used_bytes = 0;
+    /// Dispatches the complete replies and pushes that `stream` has received. Closes a retired connection after its
+    /// last reply.
+    fn deliver(&self, stream: &mut Buffered) -> io::Result<()> {
+        let mut answered = Answered::new();
         let mut pushes = Vec::new();
-        let mut answered_tasks = 0;
         let mut state = self.state.lock();
-        while let Some((value, length)) = resp::parse(&received[used_bytes..])? {
-            used_bytes += length;
-            match value {
-                Value::Push { kind, data } => pushes.push(Push { kind, data }),
-                reply => answered_tasks += state.add_reply(reply)?,
-            }
-        }
+        let used_bytes = state.add_replies(stream.received(), &mut answered, &mut pushes);
 
         let now = self.env.now();
         let was_silent = state.silence.standing() != Standing::Answering;
-        let round_trip = state.silence.record_replies(answered_tasks, now);
-        if let Some(round_trip) = round_trip {
-            // These samples extend the timeouts for a slow server.
-            self.server.health.record_latency(round_trip, now);
-        }
+        state.recently_under_way = state.silence.under_way();
+        let round_trip = state.silence.record_replies(answered.iter().map(|waiting| waiting.tasks.len()).sum(), now);
         if was_silent {
             self.publish_standing(Standing::Answering);
         }
         let is_retired_and_idle = state.is_retired && state.silence.under_way() == 0;
+        // Waking a task may take a system call, and a borrower's thread could be stopped in the middle of that.
         drop(state);
 
+        if let Some(round_trip) = round_trip {
+            // These samples extend the timeouts for a slow server.
+            self.server.health.record_latency(round_trip, now);
+        }
+        for Waiting { replies, tasks, .. } in answered {
+            // Sending fails if the task has given up.
+            tasks.answer(replies, |reply_to, its_replies| drop(reply_to.send(its_replies)));
+        }
+        for push in pushes {
+            let _ = self.pushes.send(push);
+        }
         if is_retired_and_idle {
             self.close();
         }
-        for push in pushes {
-            on_event(Event::Pushed(push));
-        }
-        Ok(used_bytes)
+        stream.discard_received(used_bytes?);
+        Ok(())
     }
-}
-
-async fn write_and_flush(writer: &mut Writer, bytes: &[u8]) -> io::Result<()> {
-    writer.write_all(bytes).await?;
-    // Without a flush, TLS may keep the last bytes in its buffer.
-    writer.flush().await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Stream for tokio::io::DuplexStream {}
 
     #[tokio::test]
     async fn the_owner_learns_of_the_end_before_a_request_is_refused() {
