@@ -56,18 +56,23 @@ def measure(options: argparse.Namespace) -> None:
                 scenario = scenario._replace(seconds=options.seconds)
             nodes = [redis]
             relays = [relay]
+            program = servers.install_newest_redis() if scenario.has_newest_redis else "redis-server"
+            if scenario.has_newest_redis:
+                nodes = [running.enter_context(servers.redis(program))]
             if scenario.nodes > 1:
                 # A quorum stores the addresses of its members, so it cannot use the same servers through relays.
                 nodes = [running.enter_context(servers.redis()) for _ in range(scenario.nodes)]
                 relays = [running.enter_context(servers.relay(node)) for node in nodes]
             peers = [peer for peer in scenario.peers if peer.library in options.peers]
-            runners = [Runner(peer, pool.get(peer.library, scenario.processes), nodes, relays) for peer in peers]
+            flags = ["--current-thread"] if scenario.is_current_thread else []
+            runners = [Runner(peer, pool.get(peer.library, scenario.processes, flags), nodes, relays) for peer in peers]
             series = rounds.measure(scenario, runners, options.rounds)
 
             measurement = results.Measurement(
                 date=time.strftime("%Y-%m-%d"),
                 machine=machine.describe(),
                 round_trip_ms=servers.round_trip_ms(relay if scenario.is_distant else redis),
+                redis=machine.redis_version(program),
                 peers=series,
             )
             results.save(name, measurement)

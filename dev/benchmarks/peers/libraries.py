@@ -74,12 +74,15 @@ class Peer(NamedTuple):
     library: str
     variant: str = ""  # the page shows only the best variant of a row
     poll_ms: int = 0  # with 0, the library waits as it does by default
+    ttl_ms: int = 0  # with 0, the lock has the benchmark's usual TTL
 
     @property
     def row(self) -> str:
         """Its name on the page, which its variants share."""
         if self.variant in FORMS:
             return FORMS[self.variant]
+        if self.ttl_ms:
+            return f"{self.library}, {self.ttl_ms / 1e3:g} s TTL"
         return f"{self.library}, polling at {self.poll_ms} ms" if self.poll_ms else self.library
 
     def __str__(self) -> str:

@@ -15,8 +15,11 @@ def describe() -> str:
     models = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     model = models[0] if models else platform.machine()
     linux = platform.release().split("-")[0]
-    redis = re.findall(r"v=(\S+)", subprocess.check_output(["redis-server", "--version"], text=True))[0]
-    return f"{PROCESSORS} processors ({model}), Linux {linux}, Redis {redis}"
+    return f"{PROCESSORS} processors ({model}), Linux {linux}, Redis {redis_version('redis-server')}"
+
+
+def redis_version(program: str) -> str:
+    return re.findall(r"v=(\S+)", subprocess.check_output([program, "--version"], text=True))[0]
 
 
 def cpu_seconds(pid: int) -> float:

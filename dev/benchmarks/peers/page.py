@@ -4,11 +4,12 @@ import re
 import statistics
 import sys
 from collections.abc import Iterator
+from itertools import product
 from typing import NamedTuple
 
 from libraries import FORMS, HERE, LIBRARIES, Peer
 from results import Results, Series
-from scenarios import SCENARIOS
+from scenarios import RUN_TASKS, SCENARIOS, run_scenario_name
 
 PAGES = [HERE / "../../../docs/benchmarks.md", HERE / "../README.md"]
 BLOCK = re.compile(
@@ -42,6 +43,15 @@ WAITING = [
     Column("Longest wait (ms)", "contended", "longest_wait_ms"),
     Column("Least/most", "contended", "least_to_most"),
 ]
+WAITING_FAR = [
+    Column("2 processes: locks/s", "hand-off-far"),
+    Column("Idle between holds (ms)", "hand-off-far", "idle_ms"),
+    Column("8 processes: locks/s", "contended-far"),
+    Column("Idle between holds (ms)", "contended-far", "idle_ms"),
+    Column("Least/most", "contended-far", "least_to_most"),
+]
+# These have tables of their own.
+OWN_TABLES = {column.scenario for column in WAITING_FAR}
 # The title, the number of tasks, and the form of tenure. rslock has its default settings.
 FAVOURABLE = [
     ("1 task; only rslock waits for the release", 1, Peer("tenure", "dropped")),
@@ -58,6 +68,8 @@ def write(results: Results) -> None:
         "favourable": favourable(results),
         "uncontended": table(results, UNCONTENDED),
         "waiting": table(results, WAITING),
+        "waiting_far": table(results, WAITING_FAR),
+        "runtimes": runtimes(results),
         "quorum": quorum(results),
         "libraries": libraries(results),
         "conditions": conditions(results),
@@ -77,7 +89,7 @@ def ratios(results: Results) -> Iterator[str]:
     yield line("---", *("---" for _ in titles))
     for name, scenario in SCENARIOS.items():
         rows = ranked(results, name)
-        if "tenure" not in rows or scenario.nodes > 1 or name in UNSTEADY:
+        if "tenure" not in rows or scenario.nodes > 1 or name in UNSTEADY | OWN_TABLES:
             continue
         rest = (row for row in rows if row not in ("tenure", *FORMS.values(), "rslock", "bare"))
         fastest = next(rest, MISSING)
@@ -85,6 +97,17 @@ def ratios(results: Results) -> Iterator[str]:
         with_run = ratio(rows.get(FORMS["run"]), rows.get("rslock"), scenario.figure)
         against_fastest = ratio(rows["tenure"], rows.get(fastest), scenario.figure)
         yield line(scenario.title, against_rslock, with_run, fastest, against_fastest)
+
+
+def runtimes(results: Results) -> Iterator[str]:
+    yield line("`run` on loopback, relative to rslock", "1 task", *(str(tasks) for tasks in RUN_TASKS[1:]))
+    yield line("---", *("---" for _ in RUN_TASKS))
+    for is_newest, is_current in product((False, True), repeat=2):
+        names = [run_scenario_name(tasks, is_newest, is_current) for tasks in RUN_TASKS]
+        if redis := {results[name]["redis"] for name in names if name in results}:
+            rankings = [ranked(results, name) for name in names]
+            cells = [ratio(rows.get(FORMS["run"]), rows.get("rslock"), "rate") for rows in rankings]
+            yield line(f"Redis {listed(redis)}, {'current-thread' if is_current else 'multi-threaded'} runtime", *cells)
 
 
 def quorum(results: Results) -> Iterator[str]:

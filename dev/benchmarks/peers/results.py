@@ -2,7 +2,7 @@
 
 import json
 import re
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 from libraries import HERE
 from runs import Figures
@@ -35,6 +35,7 @@ class Measurement(TypedDict):
     date: str
     machine: str
     round_trip_ms: float
+    redis: NotRequired[str]  # its version
     peers: list[Series]
 
 

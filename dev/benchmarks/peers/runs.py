@@ -4,6 +4,7 @@ import bisect
 import statistics
 import time
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import NamedTuple
 
 import machine
@@ -79,6 +80,8 @@ def waiting_figures(holds: list[Hold]) -> Figures:
     figures = {}
     if holds:
         figures["longest_wait_ms"] = max(hold.granted - hold.asked for hold in holds) / 1e6
+    if len(holds) > 1:
+        figures["idle_ms"] = statistics.median(after.granted - hold.releasing for hold, after in pairwise(holds)) / 1e6
     if times := list(hand_offs(holds)):
         figures["hand_off_ms"] = statistics.median(times) / 1e6
     return figures

@@ -12,6 +12,8 @@ class Scenario(NamedTuple):
     processes: int = 1  # all want the same locks
     nodes: int = 1  # several are a quorum
     is_distant: bool = False
+    has_newest_redis: bool = False
+    is_current_thread: bool = False  # the Rust worker's runtime
     hold_ms: int = 0
     away_ms: int = 0
     seconds: float = 1.5
@@ -41,6 +43,15 @@ WAITING = [
     Peer("redlock", poll_ms=1),
     Peer("redis-py", poll_ms=1),
 ]
+# A waiter needs no confirmation if its queue entry, which lasts 3 s, covers its TTL.
+WAITING_FAR = [Peer("tenure"), Peer("tenure", ttl_ms=3_000), Peer("rslock", poll_ms=1), Peer("rueidislock", "retry")]
+RUN = [Peer("tenure", "run"), Peer("rslock"), Peer("rslock", "nodelay")]
+RUN_TASKS = [1, 16, 128]
+
+
+def run_scenario_name(tasks: int, has_newest_redis: bool, is_current_thread: bool) -> str:
+    return f"run-{tasks}" + ("-newest" if has_newest_redis else "") + ("-current" if is_current_thread else "")
+
 
 SCENARIOS = {
     "near-1": Scenario("Loopback, 1 task", ONE_TASK),
@@ -61,10 +72,29 @@ SCENARIOS = {
     ),
     # Eight JVMs would take too long to warm up.
     "contended": Scenario("8 processes contending for one lock", WAITING, processes=8, hold_ms=1, seconds=2),
+    "hand-off-far": Scenario(
+        "1 ms away, 2 processes",
+        [*WAITING_FAR, Peer("Redisson")],
+        processes=2,
+        is_distant=True,
+        hold_ms=1,
+        seconds=2,
+    ),
+    "contended-far": Scenario(
+        "1 ms away, 8 processes", WAITING_FAR, processes=8, is_distant=True, hold_ms=1, seconds=2
+    ),
     "quorum-near-1": Scenario("Loopback, 1 task", QUORUM, nodes=3),
     "quorum-near-16": Scenario("Loopback, 16 tasks", QUORUM, tasks=16, nodes=3),
     "quorum-near-128": Scenario("Loopback, 128 tasks", QUORUM, tasks=128, nodes=3),
     "quorum-far-1": Scenario("1 ms away, 1 task", QUORUM, nodes=3, is_distant=True),
     "quorum-far-16": Scenario("1 ms away, 16 tasks", QUORUM, tasks=16, nodes=3, is_distant=True),
     "quorum-far-128": Scenario("1 ms away, 128 tasks", QUORUM, tasks=128, nodes=3, is_distant=True),
+}
+SCENARIOS |= {
+    run_scenario_name(tasks, is_newest, is_current): Scenario(
+        f"`run` with {tasks} tasks", RUN, tasks=tasks, has_newest_redis=is_newest, is_current_thread=is_current
+    )
+    for is_newest in (False, True)
+    for is_current in (False, True)
+    for tasks in RUN_TASKS
 }

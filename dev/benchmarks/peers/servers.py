@@ -1,8 +1,10 @@
 """A Redis server, and the relay that puts it at a distance."""
 
+import shutil
 import socket
 import statistics
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,13 +21,24 @@ class Server(NamedTuple):
     pid: int
 
 
+def install_newest_redis() -> str:
+    """Returns the path of conda-forge's redis-server."""
+    folder = BUILD / "redis"
+    program = folder / "bin/redis-server"
+    if not program.exists():
+        if not shutil.which("micromamba"):
+            sys.exit("The newest Redis comes from conda-forge. Install micromamba, or choose other --scenarios")
+        subprocess.run(["micromamba", "create", "-qy", "-p", folder, "-c", "conda-forge", "redis-server"], check=True)
+    return str(program)
+
+
 @contextmanager
-def redis() -> Iterator[Server]:
+def redis(program: str = "redis-server") -> Iterator[Server]:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
     options = ["--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--dir", str(BUILD)]
-    with subprocess.Popen(["redis-server", *options], stdout=subprocess.DEVNULL) as process:
+    with subprocess.Popen([program, *options], stdout=subprocess.DEVNULL) as process:
         try:
             while not is_listening(port):
                 if process.poll() is not None:

@@ -31,8 +31,8 @@ class WorkerFailed(Exception):
 
 
 class Worker:
-    def __init__(self, library: str) -> None:
-        command = LANGUAGES[LIBRARIES[library].language].worker
+    def __init__(self, library: str, options: Sequence[str] = ()) -> None:
+        command = [*LANGUAGES[LIBRARIES[library].language].worker, *options]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self.seconds_worked = 0.0
         self.timeout = 0.0
@@ -40,7 +40,7 @@ class Worker:
     def send(self, peer: Peer, port: int, order: Order, ttl_ms: int = 10_000, more_ports: Sequence[int] = ()) -> None:
         self.seconds_worked += order.run_ms / 1e3
         self.timeout = order.run_ms / 1e3 + PATIENCE_SECONDS
-        client = peer._asdict() | {"port": port, "ttl_ms": ttl_ms}
+        client = peer._asdict() | {"port": port, "ttl_ms": peer.ttl_ms or ttl_ms}
         if more_ports:
             client["more_ports"] = more_ports
         try:
@@ -71,13 +71,14 @@ class Pool:
     """Keeps the workers alive, so that their warm-up carries over to later scenarios."""
 
     def __init__(self) -> None:
-        self.workers: dict[str, list[Worker]] = {}
+        self.workers: dict[tuple[str, ...], list[Worker]] = {}
 
-    def get(self, library: str, count: int) -> list[Worker]:
-        alive = [worker for worker in self.workers.get(library, []) if worker.process.poll() is None]
+    def get(self, library: str, count: int, options: Sequence[str] = ()) -> list[Worker]:
+        key = (library, *options)
+        alive = [worker for worker in self.workers.get(key, []) if worker.process.poll() is None]
         while len(alive) < count:
-            alive.append(Worker(library))
-        self.workers[library] = alive
+            alive.append(Worker(library, options))
+        self.workers[key] = alive
         return alive[:count]
 
     def close(self) -> None:

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tokio::runtime::Builder;
 
 use crate::libraries::{Client, Lock, Settings};
 
@@ -34,10 +35,15 @@ struct Hold {
     releasing: u64,
 }
 
-#[tokio::main]
-async fn main() {
+fn main() {
+    let is_current_thread = std::env::args().any(|argument| argument == "--current-thread");
+    let mut runtime = if is_current_thread { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    runtime.enable_all().build().expect("cannot start a runtime").block_on(carry_out_orders());
+}
+
+async fn carry_out_orders() {
     let mut clients = HashMap::new();
-    // Reading blocks only the main thread, which runs no tasks.
+    // Reading blocks this thread, but only between orders.
     for line in std::io::stdin().lines() {
         let order: Order = serde_json::from_str(&line.expect("cannot read")).expect("invalid order");
         if !clients.contains_key(&order.client) {
