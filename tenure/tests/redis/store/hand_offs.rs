@@ -1,6 +1,8 @@
 //! A waiter starts on the notification of its grant if that is as good as a reply, and confirms the grant otherwise.
 
-use std::pin::pin;
+use std::fmt::Debug;
+use std::pin::{Pin, pin};
+use std::slice::from_ref;
 
 use tenure::store::Store;
 use tenure::{Client, Guard, Lock};
@@ -22,40 +24,70 @@ struct HandOff {
     was_confirmed: bool,
 }
 
-/// Hands the lock to `waiter`, whose task only runs again once it has been notified and `meanwhile` has finished.
-async fn hand_off(server: &testkit::Redis, holder: &Client, waiter: &Lock, meanwhile: impl AsyncFnOnce()) -> HandOff {
-    let first = within(holder.lock("a")).await.unwrap();
-    let mut wait = pin!(waiter.lock().into_future());
+/// Polls `wait` until `is_so`. The lock must stay held.
+async fn wait_until<F: Future<Output: Debug>>(wait: Pin<&mut F>, what: &str, is_so: impl AsyncFnMut() -> bool) {
     tokio::select! {
-        early = &mut wait => panic!("the lock is held: {early:?}"),
-        () = until("it is queued", async || waiter.info().await.unwrap().waiters.len() == 1) => {}
+        early = wait => panic!("the lock is held: {early:?}"),
+        () = until(what, is_so) => {}
     }
-    first.release().await.unwrap();
+}
+
+async fn wait_until_queued<F: Future<Output: Debug>>(wait: Pin<&mut F>, waiter: &Lock) {
+    wait_until(wait, "it is queued", async || waiter.info().await.unwrap().waiters.len() == 1).await;
+}
+
+/// Releases the lock, and returns once the waiter's client has been notified.
+async fn release_and_notify(guard: Guard, waiter: &Lock) {
+    guard.release().await.unwrap();
     // This reply follows the notification.
     waiter.info().await.unwrap();
-    meanwhile().await;
+}
 
-    let requests = || calls(server, "evalsha") + calls(server, "set");
-    let requests_before = requests();
+async fn finish_wait(servers: &[testkit::Redis], wait: impl Future<Output = tenure::Result<Guard>>) -> HandOff {
+    let script_calls = || servers.iter().map(|server| calls(server, "evalsha")).sum::<u64>();
+    let calls_before = script_calls();
     let guard = within(wait).await.unwrap();
-    HandOff { guard, was_confirmed: requests() > requests_before }
+    HandOff { guard, was_confirmed: script_calls() > calls_before }
+}
+
+/// Hands the lock to `waiter`, whose task only runs again once it has been notified and `meanwhile` has finished.
+async fn hand_off(
+    servers: &[testkit::Redis],
+    holder: &Client,
+    waiter: &Lock,
+    meanwhile: impl AsyncFnOnce(),
+) -> HandOff {
+    let first = within(holder.lock("a")).await.unwrap();
+    let mut wait = pin!(waiter.lock().into_future());
+    wait_until_queued(wait.as_mut(), waiter).await;
+    release_and_notify(first, waiter).await;
+    meanwhile().await;
+    finish_wait(servers, wait).await
 }
 
 /// A client subscribes during its first wait, and then asks again at a moment that the tests can't tell.
-async fn subscribe(server: &testkit::Redis, holder: &Client, waiter: &Lock) {
-    hand_off(server, holder, waiter, async || {}).await.guard.release().await.unwrap();
+async fn subscribe(holder: &Client, waiter: &Lock) {
+    hand_off(&[], holder, waiter, async || {}).await.guard.release().await.unwrap();
 }
 
 async fn count_unconfirmed(server: &testkit::Redis, waiter: &Lock, meanwhile: impl AsyncFn()) -> usize {
     let holder = open(&server.url()).await;
-    subscribe(server, &holder, waiter).await;
+    subscribe(&holder, waiter).await;
     let mut unconfirmed = 0;
     for _ in 0..ROUNDS {
-        let HandOff { guard, was_confirmed } = hand_off(server, &holder, waiter, &meanwhile).await;
+        let HandOff { guard, was_confirmed } = hand_off(from_ref(server), &holder, waiter, &meanwhile).await;
         unconfirmed += usize::from(!was_confirmed);
         guard.release().await.unwrap();
     }
     unconfirmed
+}
+
+async fn assert_ends_before_its_entry(guard: &Guard, store: &Redis) {
+    let stored = store.read(&key("a")).await.unwrap();
+    let [entry] = &stored.record.holders[..] else { panic!("{stored:?}") };
+    assert_eq!(guard.fence().get(), entry.fence);
+    let left = guard.remaining();
+    assert!(left.as_micros() < u128::from(entry.until - stored.now), "{left:?} of {stored:?}");
 }
 
 #[tokio::test]
@@ -63,19 +95,14 @@ async fn a_waiter_whose_entry_covers_its_ttl_starts_on_the_notification() {
     let server = testkit::Redis::start();
     let (holder, store) = (open(&server.url()).await, connect(&server.url()).await);
     let waiter = patient_client(store.clone()).lock("a").ttl(secs(30)).queue_ttl(secs(30)).build().unwrap();
-    subscribe(&server, &holder, &waiter).await;
+    subscribe(&holder, &waiter).await;
     // This is more than the deadline's margin.
     let polls_late = async || tokio::time::sleep(ms(350)).await;
     let mut unconfirmed = 0;
     for _ in 0..ROUNDS {
-        let HandOff { guard, was_confirmed } = hand_off(&server, &holder, &waiter, &polls_late).await;
+        let HandOff { guard, was_confirmed } = hand_off(from_ref(&server), &holder, &waiter, &polls_late).await;
         unconfirmed += usize::from(!was_confirmed);
-
-        let stored = store.read(&key("a")).await.unwrap();
-        let [entry] = &stored.record.holders[..] else { panic!("{stored:?}") };
-        assert_eq!(guard.fence().get(), entry.fence);
-        let left = guard.remaining();
-        assert!(left.as_micros() < u128::from(entry.until - stored.now), "{left:?} of {stored:?}");
+        assert_ends_before_its_entry(&guard, &store).await;
         guard.refresh().await.unwrap();
         guard.release().await.unwrap();
         assert!(holders(&store, "a").await.is_empty());
@@ -134,10 +161,7 @@ async fn a_waiter_confirms_a_grant_that_may_be_gone() {
         let waiter = covered(&client);
         let first = within(holder.lock("a")).await.unwrap();
         let mut wait = pin!(waiter.lock().into_future());
-        tokio::select! {
-            early = &mut wait => panic!("the lock is held: {early:?}"),
-            () = until("it is queued", async || waiter.info().await.unwrap().waiters.len() == 1) => {}
-        }
+        wait_until_queued(wait.as_mut(), &waiter).await;
         first.release().await.unwrap();
         assert_eq!(operator.break_lock("a").await.unwrap().len(), 1);
         waiter.info().await.unwrap();
@@ -147,13 +171,106 @@ async fn a_waiter_confirms_a_grant_that_may_be_gone() {
 }
 
 #[tokio::test]
+async fn a_waiter_does_not_start_on_a_grant_that_a_restart_has_lost() {
+    let mut server = testkit::Redis::start();
+    let (holder, client) = (open(&server.url()).await, open(&server.url()).await);
+    let waiter = covered(&client);
+    subscribe(&holder, &waiter).await;
+    let first = within(holder.lock("a")).await.unwrap();
+    let mut wait = pin!(waiter.lock().into_future());
+    wait_until_queued(wait.as_mut(), &waiter).await;
+    release_and_notify(first, &waiter).await;
+
+    server.restart_empty(&[]);
+    let _rival = within(holder.lock("a")).await.unwrap();
+    // Afterwards, the new session is as trustworthy as the old one was.
+    within(client.lock("other")).await.unwrap().release().await.unwrap();
+    wait_until_queued(wait, &waiter).await;
+}
+
+#[tokio::test]
+async fn a_waiter_confirms_after_a_failover() {
+    let group = testkit::SentinelGroup::start();
+    let (holder, client) = (open(&group.url()).await, open(&group.url()).await);
+    let waiter = covered(&client);
+    subscribe(&holder, &waiter).await;
+    let follow_failover = async || {
+        group.fail_over();
+        let new_master = &group.nodes[group.master_after(0)];
+        let is_on_new_master = async || {
+            let Ok(Some(_guard)) = client.lock("other").try_lock().await else { return false };
+            new_master.command(&["EXISTS", "tenure:{other}"]) == ":1\r\n"
+        };
+        until("the client has followed", is_on_new_master).await;
+    };
+    assert!(hand_off(&group.nodes, &holder, &waiter, follow_failover).await.was_confirmed);
+}
+
+#[tokio::test]
+async fn a_waiter_in_a_cluster_confirms() {
+    let (cluster, _turn) = crate::cluster::cluster().await;
+    let (holder, client) = (open(&cluster.url()).await, open(&cluster.url()).await);
+    for _ in 0..ROUNDS {
+        let HandOff { guard, was_confirmed } = hand_off(&cluster.nodes, &holder, &covered(&client), async || {}).await;
+        assert!(was_confirmed);
+        guard.release().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_waiter_confirms_once_it_has_asked_twice() {
+    let server = testkit::Redis::start();
+    let (holder, client) = (open(&server.url()).await, open(&server.url()).await);
+    subscribe(&holder, &covered(&client)).await;
+    let waiter = client.lock("a").queue_ttl(secs(600)).retry(|| [ms(10), secs(600)]).build().unwrap();
+    for _ in 0..ROUNDS {
+        let first = within(holder.lock("a")).await.unwrap();
+        let calls_before = calls(&server, "evalsha");
+        let mut wait = pin!(waiter.lock().into_future());
+        wait_until(wait.as_mut(), "it has asked twice", async || calls(&server, "evalsha") >= calls_before + 2).await;
+        // Let it take in the second reply, which would otherwise be what it finds first.
+        waiter.info().await.unwrap();
+        assert!(futures_util::poll!(&mut wait).is_pending());
+
+        release_and_notify(first, &waiter).await;
+        let HandOff { guard, was_confirmed } = finish_wait(from_ref(&server), wait).await;
+        assert!(was_confirmed);
+        guard.release().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn an_inherited_request_counts_its_deadline_from_its_first_send() {
+    let server = testkit::Redis::start();
+    let (holder, store) = (open(&server.url()).await, connect(&server.url()).await);
+    let client = patient_client(store.clone());
+    let waiter = client.lock("a").ttl(secs(30)).queue_ttl(secs(30)).build().unwrap();
+    subscribe(&holder, &waiter).await;
+    let first = within(holder.lock("a")).await.unwrap();
+    let mut abandoned = Box::pin(waiter.lock().into_future());
+    wait_until_queued(abandoned.as_mut(), &waiter).await;
+    let request = waiter.info().await.unwrap().waiters[0].id;
+
+    // This is more than the deadline's margin.
+    tokio::time::sleep(ms(350)).await;
+    let mut wait = pin!(waiter.lock().into_future());
+    assert!(futures_util::poll!(&mut wait).is_pending());
+    drop(abandoned);
+    release_and_notify(first, &waiter).await;
+
+    let guard = within(wait).await.unwrap();
+    assert_eq!(guard.id(), request);
+    assert_ends_before_its_entry(&guard, &store).await;
+}
+
+#[tokio::test]
 async fn a_short_stall_after_a_hand_off_costs_no_lock() {
     let server = testkit::Redis::start();
     let (holder, client) = (open(&server.url()).await, open(&server.url()).await);
     for queue_ttl in [secs(3), secs(30)] {
         let waiter = client.lock("a").ttl(secs(30)).queue_ttl(queue_ttl).build().unwrap();
-        subscribe(&server, &holder, &waiter).await;
-        let guard = hand_off(&server, &holder, &waiter, async || {}).await.guard;
+        subscribe(&holder, &waiter).await;
+        let guard = hand_off(from_ref(&server), &holder, &waiter, async || {}).await.guard;
 
         server.command(&["CLIENT", "PAUSE", "4000"]);
         let mut same_server = own_connection(&server.url()).await;
