@@ -70,7 +70,8 @@ impl Lender {
 
     /// Counts an operation that is about to start, which may begin or end a loan. Returns `None` unless it's direct.
     pub(crate) fn note_operation(self: &Arc<Self>) -> Option<Direct> {
-        if self.lending == Lending::Never || self.process.has_forked() {
+        // Only on Linux can a connection move to another runtime.
+        if cfg!(not(target_os = "linux")) || self.lending == Lending::Never || self.process.has_forked() {
             return None;
         }
         let runtime = super::program_runtime()?;

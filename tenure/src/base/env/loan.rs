@@ -71,8 +71,7 @@ tokio::task_local! {
     static LOAN: Arc<Loan>;
 }
 
-/// Calls `inspect` if this is the first step of a direct operation.
-#[cfg(feature = "redis")]
+/// Calls `inspect` if this is a step of a direct operation.
 pub(crate) fn with_current_loan<T>(inspect: impl FnOnce(&Arc<Loan>) -> T) -> Option<T> {
     LOAN.try_with(inspect).ok()
 }
@@ -102,6 +101,7 @@ impl Loan {
         self.state.lock().is_over = true;
     }
 
+    #[cfg(feature = "redis")]
     pub(crate) fn is_over(&self) -> bool {
         self.state.lock().is_over
     }
@@ -178,9 +178,9 @@ impl Direct {
         entry.ready_step.take().map_or(NextStep::NotYet, NextStep::Ready)
     }
 
-    /// Calls `run_first_step`, which can find the loan through [`with_current_loan`].
-    pub(super) fn in_loan(&self, run_first_step: impl FnOnce()) {
-        LOAN.sync_scope(self.0.loan.clone(), run_first_step);
+    /// Calls `run_step`, which can find the loan through [`with_current_loan`].
+    pub(super) fn in_loan(&self, run_step: impl FnOnce()) {
+        LOAN.sync_scope(self.0.loan.clone(), run_step);
     }
 }
 

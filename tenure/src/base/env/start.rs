@@ -44,7 +44,7 @@ impl<T> OnThread<T> {
         {
             match direct.next_step(context.waker()) {
                 NextStep::Ready(step) => {
-                    run_inline(step, self.runtime);
+                    direct.in_loan(|| run_inline(step, self.runtime));
                     // Polling the unfinished task would make its last step wake the caller that is running it.
                     if !self.task.is_finished() {
                         return Poll::Pending;
@@ -199,6 +199,8 @@ async fn take_steps(mut queue: UnboundedReceiver<Runnable>) {
 mod tests {
     use super::*;
     use crate::base::env::Executor;
+    #[cfg(target_os = "linux")]
+    use crate::base::env::{Lender, Lending};
 
     #[tokio::test]
     async fn work_that_ends_at_once_lets_other_tasks_run() {
@@ -225,6 +227,32 @@ mod tests {
         for row in 1..=2 {
             assert!(futures_util::poll!(&mut taking).is_pending());
             assert_eq!(steps.len(), row * MAX_BATCH);
+        }
+    }
+
+    #[tokio::test]
+    #[cfg(target_os = "linux")]
+    async fn no_step_of_a_direct_operation_calls_the_log_itself() {
+        let (log_thread, mut threads) = unbounded_channel();
+        let log = move || {
+            let log_thread = log_thread.clone();
+            let send_name = move || log_thread.send(thread::current().name().map(str::to_owned)).unwrap();
+            crate::base::env::log(tracing::Level::WARN, send_name);
+        };
+        let (proceed, may_proceed) = oneshot::channel();
+        let direct = std::sync::Arc::new(Lender::new(Lending::Always)).note_operation();
+        assert!(direct.is_some());
+        let work = Executor::OwnThread.start_with(direct, || async move {
+            log();
+            may_proceed.await.unwrap();
+            log();
+            Ok(())
+        });
+
+        proceed.send(()).unwrap();
+        work.await.unwrap();
+        for _ in 0..2 {
+            assert_eq!(threads.recv().await.unwrap().as_deref(), Some("tenure-log"));
         }
     }
 

@@ -23,7 +23,7 @@ use tokio::task::JoinHandle;
 use tracing::Level;
 use tracing::level_filters::LevelFilter;
 
-use super::loan::Direct;
+use super::loan::{Direct, with_current_loan};
 use super::start::{Started, split_into_task_and_result, start_on};
 use super::{Trace, spawn_thread};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -316,10 +316,11 @@ static LOG_QUEUE: PerProcess<OnceLock<Option<SyncSender<Line>>>> = PerProcess::n
 /// Calls `write`, which writes one line at `level` to the program's log.
 ///
 /// Logging blocks if nobody is reading the output, so tenure's thread queues `write` for the logging thread instead of
-/// calling it directly.
+/// calling it directly. So does a direct operation, which may have a mutex that tenure's thread needs.
 pub(crate) fn log(level: Level, write: impl FnOnce() + Send + 'static) {
+    let may_block = !IS_OWN_THREAD.get() && with_current_loan(|_| ()).is_none();
     // A line that is filtered out writes nothing, so it can't block.
-    if !IS_OWN_THREAD.get() || is_filtered_out(level) {
+    if may_block || is_filtered_out(level) {
         write();
     } else {
         queue_line(Box::new(write));

@@ -243,16 +243,16 @@ impl Socket {
         let may_write_now = state.may_write_now(is_direct);
         drop(state);
 
-        let is_written =
-            may_write_now && self.shared.stream.try_take().is_some_and(|mut stream| self.shared.write_now(&mut stream));
-        if !is_written {
-            self.shared.stream.wake_driver();
-        }
         if must_start_timer {
             self.shared.wake_silence_timer.notify_one();
         }
         if is_direct && !had_loan {
             self.shared.wake_lender.notify_one();
+        }
+        let is_written =
+            may_write_now && self.shared.stream.try_take().is_some_and(|mut stream| self.shared.write_now(&mut stream));
+        if !is_written {
+            self.shared.stream.wake_driver();
         }
         Submitted(Some(replies))
     }

@@ -1,7 +1,7 @@
 //! Sends commands to one server. `connector/` keeps a session open for them, and reconnects.
 //!
-//! Commands and notifications share one connection, so notifications and replies arrive in the order in which the
-//! server sent them. Nothing is sent twice. If no session opens soon, a command fails as
+//! Commands and notifications share one connection. Notifications are delivered in order, although during a loan a reply
+//! may overtake them. Nothing is sent twice. If no session opens soon, a command fails as
 //! [`Unavailable`](ErrorKind::Unavailable): the server didn't run it. If the session ends before the reply, the
 //! command fails as [`NoReply`](ErrorKind::NoReply).
 
@@ -217,10 +217,12 @@ impl ServerConnection {
     /// Since when all commands have used the current session, if a grant in a reply on it would now count without any
     /// further check.
     pub(crate) fn trusted_since(&self) -> Option<Moment> {
-        let has_own_session = self.0.user_connection.is_none() && !self.0.process.has_forked();
+        if self.0.user_connection.is_some() || self.0.process.has_forked() {
+            return None;
+        }
         // An unfit or restarted server is recorded before its session is adopted, so read the session first.
         let since = self.0.known_master_since()?;
-        (has_own_session && !self.0.grants.is_refused() && self.held_back_for().is_none()).then_some(since)
+        (!self.0.grants.is_refused() && self.held_back_for().is_none()).then_some(since)
     }
 
     /// The current session, if it can send commands immediately and in order.

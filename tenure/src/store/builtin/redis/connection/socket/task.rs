@@ -18,7 +18,7 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use futures_util::FutureExt;
 use tokio::runtime;
@@ -26,10 +26,12 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tracing::Level;
 
 use super::buffered::Buffered;
-use super::lendable::Turn;
+use super::lendable::{InUse, Turn};
 use super::{Event, OnEvent, Push, Shared};
 use crate::base::env::{self, Loan, TICK};
 use crate::store::shared::net::tls;
+
+const TICKS_TO_WAIT_FOR_STREAM: u32 = 100;
 
 pub(super) struct Task {
     pub(super) shared: Arc<Shared>,
@@ -47,6 +49,7 @@ struct Borrower {
 enum Stop {
     /// Its turn is over, or we have closed the connection.
     Dismissed,
+    StreamIsInUse,
     /// The stream is full or broken.
     CannotWrite,
     /// [`Buffered::read_error`] says why.
@@ -104,21 +107,38 @@ async fn drive_or_lend(shared: &Arc<Shared>) -> io::Result<()> {
         };
         // Borrowers would pile up in a runtime that nobody drives.
         let is_still_waiting = |last: &Borrower| last.runtime == loan.runtime.id() && last.is_alive.strong_count() > 0;
-        if !last_borrower.as_ref().is_some_and(is_still_waiting) {
+        if !loan.is_over() && !last_borrower.as_ref().is_some_and(is_still_waiting) {
             last_borrower = Some(lend(shared, &loan).await);
         }
         loan.end();
         shared.state.lock().loan = None;
 
         turn = shared.stream.begin_turn();
-        // This fails if the kernel is short of memory. Until it works, the connection just looks silent.
-        while let Some(Err(_)) = move_stream_here(shared, turn).await {
-            if shared.state.lock().is_closed {
-                return Ok(());
+        loop {
+            let Some(mut buffered) = take_or_give_up(shared, turn).await? else { return Ok(()) };
+            if buffered.stream.move_to_current_runtime().is_ok() || shared.state.lock().is_closed {
+                break;
             }
+            // The kernel is short of memory. Until that changes, the connection just looks silent.
+            drop(buffered);
             shared.env.sleep(TICK).await;
         }
     }
+}
+
+/// Waits for the stream. Returns `None` if the turn is over.
+///
+/// # Errors
+///
+/// Fails if a thread of the program was stopped or starved while using the stream, so that renewals get a new connection.
+async fn take_or_give_up(shared: &Shared, turn: Turn) -> io::Result<Option<InUse<'_, Box<Buffered>>>> {
+    // Count ticks rather than time, which also passes while the whole process is frozen.
+    for _ in 0..TICKS_TO_WAIT_FOR_STREAM {
+        if let Some(stream) = shared.env.timeout(TICK, shared.stream.take(turn)).await {
+            return Ok(stream);
+        }
+    }
+    Err(io::Error::from(io::ErrorKind::ConnectionReset))
 }
 
 /// Drives the socket, and deals with what a borrower can't.
@@ -129,9 +149,10 @@ async fn drive_or_lend(shared: &Arc<Shared>) -> io::Result<()> {
 async fn drive_to_the_end(shared: &Shared, turn: Turn) -> io::Result<()> {
     loop {
         let stop = drive(shared, turn).await;
-        let Some(mut stream) = shared.stream.take(turn).await else { return Ok(()) };
+        let Some(mut stream) = take_or_give_up(shared, turn).await? else { return Ok(()) };
         match stop {
             Stop::Dismissed => return Ok(()),
+            Stop::StreamIsInUse => {}
             Stop::CannotRead => return stream.read_error.take().map_or(Ok(()), Err),
             Stop::CannotWrite => finish_writing(shared, &mut stream).await?,
         }
@@ -165,18 +186,28 @@ async fn drive(shared: &Shared, turn: Turn) -> Stop {
             tokio::task::yield_now().await;
         }
 
-        let Some(mut stream) = shared.stream.take(turn).await else { return Stop::Dismissed };
-        if !shared.write_now(&mut stream) {
-            return Stop::CannotWrite;
+        let written = poll_fn(|context| {
+            Poll::Ready(take_now(shared, turn, context).map(|mut stream| shared.write_now(&mut stream)))
+        });
+        match written.await {
+            Ok(true) => {}
+            Ok(false) => return Stop::CannotWrite,
+            Err(stop) => return stop,
         }
+    }
+}
+
+fn take_now<'a>(shared: &'a Shared, turn: Turn, context: &Context<'_>) -> Result<InUse<'a, Box<Buffered>>, Stop> {
+    match shared.stream.poll_take(turn, context) {
+        Poll::Ready(Some(stream)) => Ok(stream),
+        Poll::Ready(None) => Err(Stop::Dismissed),
+        Poll::Pending => Err(Stop::StreamIsInUse),
     }
 }
 
 /// Delivers replies until there's something to write, and then returns the number of requests in flight.
 fn poll_read_until_unsent(shared: &Shared, turn: Turn, context: &mut Context<'_>) -> Poll<Result<usize, Stop>> {
-    let Some(mut stream) = ready!(shared.stream.poll_take(turn, context)) else {
-        return Poll::Ready(Err(Stop::Dismissed));
-    };
+    let mut stream = take_now(shared, turn, context)?;
     while stream.read_error.is_none()
         && let Poll::Ready(read) = stream.poll_read(context)
     {
@@ -195,17 +226,14 @@ fn poll_read_until_unsent(shared: &Shared, turn: Turn, context: &mut Context<'_>
     }
 }
 
-/// Returns `None` if the turn is over.
-async fn move_stream_here(shared: &Shared, turn: Turn) -> Option<io::Result<()>> {
-    let mut buffered = shared.stream.take(turn).await?;
-    Some(buffered.stream.move_to_current_runtime())
-}
-
 /// The borrower's task.
 async fn borrow(shared: Arc<Shared>, turn: Turn, _is_alive: Arc<()>) {
     let mut work = pin!(async {
-        if let Some(Ok(())) = move_stream_here(&shared, turn).await {
-            drive(&shared, turn).await;
+        while let Some(mut buffered) = shared.stream.take(turn).await
+            && buffered.stream.move_to_current_runtime().is_ok()
+        {
+            drop(buffered);
+            let Stop::StreamIsInUse = drive(&shared, turn).await else { return };
         }
     });
     // A forked child may keep running its parent's runtime, but the connection belongs to the parent.
@@ -233,6 +261,95 @@ async fn lend(shared: &Arc<Shared>, loan: &Loan) -> Borrower {
         let is_stalled = shared.state.lock().silence.quiet_for(shared.env.now()) >= TICK;
         if has_stopped || is_stalled || loan.is_over() {
             return borrower;
+        }
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::pin::Pin;
+    use std::sync::mpsc;
+    use std::time::Duration;
+
+    use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+    use tokio::sync::Notify;
+
+    use super::*;
+    use crate::base::env::{Env, Executor, Lender, Lending};
+    use crate::store::builtin::redis::connection::socket::Socket;
+    use crate::store::builtin::redis::connection::stream::Stream;
+
+    const PATIENCE: Duration = Duration::from_secs(60);
+
+    /// Stops the thread that writes to it until the connection has ended.
+    struct StopsWriter {
+        has_stopped: Arc<Notify>,
+        has_ended: mpsc::Receiver<()>,
+        has_ended_in_time: mpsc::Sender<bool>,
+    }
+
+    impl Stream for StopsWriter {
+        fn move_to_current_runtime(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    impl AsyncRead for StopsWriter {
+        fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+            Poll::Pending
+        }
+    }
+
+    impl AsyncWrite for StopsWriter {
+        fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+            if !env::is_own_thread() {
+                self.has_stopped.notify_one();
+                self.has_ended_in_time.send(self.has_ended.recv_timeout(PATIENCE).is_ok()).unwrap();
+            }
+            Poll::Ready(Ok(bytes.len()))
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+    }
+
+    /// Returns whether the connection has ended while the caller was stopped, or `None` if the socket's task happened to
+    /// have the stream and wrote the command itself.
+    async fn ends_during_stopped_write(lending: Lending) -> Option<bool> {
+        let (end, has_ended) = mpsc::channel();
+        let (has_ended_in_time, result) = mpsc::channel();
+        let has_stopped = Arc::new(Notify::new());
+        let on_event = Box::new(move |_| _ = end.send(()));
+        let stream = Box::new(StopsWriter { has_stopped: has_stopped.clone(), has_ended, has_ended_in_time });
+        let socket = Arc::new(Socket::new(Env::system(), "", stream, 2 * PATIENCE, on_event));
+        let send = async move || Ok(socket.send(&[redis::cmd("PING")]).await);
+        Env::system().sleep(Duration::from_millis(10)).await;
+
+        let renew = send.clone();
+        Executor::OwnThread.spawn(async move {
+            has_stopped.notified().await;
+            let _ = renew().await;
+        });
+        let direct = Arc::new(Lender::new(lending)).note_operation();
+        let _sending = Executor::OwnThread.start_with(direct, || async move { send().await });
+        result.try_recv().ok()
+    }
+
+    #[tokio::test]
+    async fn a_connection_is_given_up_if_the_programs_thread_stops_in_a_write() {
+        for lending in [Lending::Always, Lending::Never] {
+            let mut has_ended = None;
+            for _ in 0..100 {
+                if has_ended.is_none() {
+                    has_ended = ends_during_stopped_write(lending).await;
+                }
+            }
+            assert_eq!(has_ended, Some(true), "{lending:?}");
         }
     }
 }
