@@ -10,7 +10,7 @@ use crate::shared::clock::timestamp;
 pub(crate) struct Machine {
     pub(crate) info: MachineInfo,
     /// Whether its crontab isn't the most common one among the machines that are up with the same application and file
-    /// name. In a tie, there's no telling which one is right, so all of them differ.
+    /// name. The other machines break a tie. If they can't, there's no telling which one is right, so all of them differ.
     pub(crate) crontab_differs: bool,
 }
 
@@ -32,19 +32,30 @@ impl Machine {
 }
 
 fn crontab_differs(machine: &MachineInfo, all: &[MachineInfo]) -> bool {
+    let peers = all.iter().filter(|other| other.app == machine.app && other.file == machine.file);
+    let votes = peers.map(|peer| Vote { digest: &peer.crontab_digest, is_up: peer.state == MachineState::Up });
     // A machine that is stopping no longer reloads its crontab, and starts no runs.
-    let is_peer = |other: &&MachineInfo| {
-        other.state == MachineState::Up && other.app == machine.app && other.file == machine.file
-    };
-    let digests = all.iter().filter(is_peer).map(|peer| peer.crontab_digest.as_str());
-    machine.state == MachineState::Up && !is_most_common(&machine.crontab_digest, digests)
+    machine.state == MachineState::Up && !is_most_common(&machine.crontab_digest, votes)
 }
 
-/// Whether `digest` occurs more often than any other one.
-fn is_most_common<'a>(digest: &'a str, all: impl Iterator<Item = &'a str>) -> bool {
-    let mut counts: HashMap<&str, usize> = HashMap::new();
-    for digest in all {
-        *counts.entry(digest).or_default() += 1;
+struct Vote<'a> {
+    digest: &'a str,
+    is_up: bool,
+}
+
+/// Compared in the order of its fields.
+#[derive(Default, PartialEq, PartialOrd)]
+struct Count {
+    up: usize,
+    others: usize,
+}
+
+/// Whether `digest` has more votes than any other one.
+fn is_most_common<'a>(digest: &'a str, votes: impl Iterator<Item = Vote<'a>>) -> bool {
+    let mut counts: HashMap<&str, Count> = HashMap::new();
+    for vote in votes {
+        let count = counts.entry(vote.digest).or_default();
+        if vote.is_up { count.up += 1 } else { count.others += 1 }
     }
     let own = counts.remove(digest).unwrap_or_default();
     counts.values().all(|other| *other < own)
@@ -97,8 +108,13 @@ mod tests {
 
     #[test]
     fn only_a_crontab_that_outnumbers_each_other_one_is_the_usual_one() {
-        for (digests, expected) in [("a", true), ("a a b", true), ("a a b c", true), ("a b", false), ("a b b", false)] {
-            assert_eq!(is_most_common("a", digests.split(' ')), expected, "{digests}");
+        // A digest that ends in `!` is that of a machine that is down.
+        let vote = |digest: &'static str| Vote { digest: digest.trim_end_matches('!'), is_up: !digest.ends_with('!') };
+        for digests in ["a", "a a b", "a a b c", "a a! b", "a b! b!"] {
+            assert!(is_most_common("a", digests.split(' ').map(vote)), "{digests}");
+        }
+        for digests in ["a b", "a b b", "a b b!", "a a! a! b b", "a b c!"] {
+            assert!(!is_most_common("a", digests.split(' ').map(vote)), "{digests}");
         }
     }
 }
