@@ -54,11 +54,23 @@ impl Output {
     }
 }
 
-/// Writes `text` to stdout, adding a newline if needed. Exits on a broken pipe, as in `tenure ls | head -1`.
+/// Writes `text` to stdout, adding a newline if needed. A broken pipe, as in `tenure doctor | head -1`, is ignored, so
+/// that the subcommand still finishes its work and exits with its own code.
 pub(crate) fn print(text: &str) -> Result<()> {
+    print_to_reader(text).map(drop)
+}
+
+/// Like [`print()`], for a subcommand that would otherwise never end. It exits with 0 once nobody is reading.
+pub(crate) fn print_or_exit(text: &str) -> Result<()> {
+    let has_reader = print_to_reader(text)?;
+    if has_reader { Ok(()) } else { std::process::exit(0) }
+}
+
+/// Returns `false` on a broken pipe.
+fn print_to_reader(text: &str) -> Result<bool> {
     match write_with_line_end(text) {
-        Ok(()) => Ok(()),
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(0),
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
         Err(error) => Err(Failure::system("cannot write to stdout", error)),
     }
 }

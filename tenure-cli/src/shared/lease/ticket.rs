@@ -39,7 +39,7 @@ pub(crate) fn give(ticket: &Ticket, file: Option<&Path>, lease_json: Option<Valu
         None => ticket.encode(),
     };
 
-    // `output::print` exits with 0 on a closed pipe, but an undelivered ticket must be an error.
+    // `output::print` ignores a closed pipe, but an undelivered ticket must be an error.
     writeln!(stdout(), "{line}").map_err(|error| Failure::system("cannot write the ticket to stdout", error))
 }
 

@@ -8,7 +8,6 @@ use std::io::{self, BufRead, BufReader, PipeWriter, Read};
 use std::mem;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
-use std::sync::mpsc::Sender;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -17,9 +16,8 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 pub(super) use self::queue::Stream;
-use self::queue::{Batch, Pushed, Queue};
+use self::queue::{Batch, Progress, Pushed, Queue};
 use crate::shared::attempt::{Began, slot_name};
-use crate::shared::locking::report::start_writer;
 use crate::shared::output::{self, Output, printable};
 use crate::shared::supervisor::Ending;
 use crate::shared::{clock, duration};
@@ -29,11 +27,11 @@ mod queue;
 /// Longer lines are printed in pieces of this many bytes.
 const PIECE: u64 = 64 << 10;
 const READ_SIZE: usize = 16 << 10;
-/// The maximum bytes per write. A pipe could interleave a larger write with our own messages, and a slow reader could
-/// take so long over it that it would seem dead.
+/// The maximum size of a batch of several lines. A pipe could interleave a larger write with another process's.
 const BATCH_SIZE: usize = nix::libc::PIPE_BUF;
 /// How long to wait for remaining output at shutdown. A background process can keep its pipe open forever.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL: Duration = Duration::from_millis(5);
 /// A first attempt that starts more than this long after its slot is a catch-up.
 const ON_TIME: Duration = Duration::from_secs(5);
 
@@ -48,7 +46,7 @@ pub(super) enum Announcement {
 pub(super) struct Log {
     printer: Printer,
     /// These threads end when all clones of the printer are dropped.
-    writers: [JoinHandle<()>; 2],
+    writers: Vec<JoinHandle<()>>,
 }
 
 #[derive(Clone)]
@@ -56,18 +54,30 @@ struct Printer {
     out: Output,
     /// Whether to leave out the starts and ends of runs.
     is_quiet: bool,
-    /// Our own messages. Unbounded.
-    messages: Sender<String>,
+    /// Our own messages, which never wait for room.
+    messages: Queue,
     /// Job output, and the start and end of each run.
     lines: Queue,
 }
 
 impl Log {
     pub(super) fn start(out: Output, is_quiet: bool) -> io::Result<Self> {
-        let (messages, message_writer) = start_writer()?;
-        let (lines, line_writer) = Queue::start()?;
-        let printer = Printer { out, is_quiet, messages, lines };
-        Ok(Self { printer, writers: [message_writer, line_writer] })
+        // There's nowhere to report that stderr fails.
+        let (messages, message_writer) = Queue::start(drop)?;
+        let mut writers = vec![message_writer];
+        // A stalled stdout must not hold up our messages, but two threads would splice their lines in one file.
+        let lines = if queue::are_streams_one_file() {
+            messages.clone()
+        } else {
+            let messages = messages.clone();
+            let (lines, line_writer) = Queue::start(move |error| {
+                let message = format!("job output is being lost, because it cannot be written: {error}");
+                messages.push_beyond_capacity(message_batch(out, &plain_event("output-dropped", &message), &message));
+            })?;
+            writers.push(line_writer);
+            lines
+        };
+        Ok(Self { printer: Printer { out, is_quiet, messages, lines }, writers })
     }
 
     /// Prints a message that isn't about a particular job to stderr. `event` is its name in the JSON output.
@@ -144,26 +154,66 @@ impl Log {
         self.printer.report_run(name, began, event, &text);
     }
 
-    /// Waits a short time for the last lines to be written.
-    pub(super) async fn finish(self) {
-        // The writer threads end when they have written everything and no printer is left.
-        drop(self.printer);
-        let written = async {
-            while !self.writers.iter().all(JoinHandle::is_finished) {
-                clock::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        clock::timeout(FLUSH_TIMEOUT, written).await;
+    /// Waits until all job output so far has been written, unless nobody is reading it.
+    pub(super) async fn until_reader_has_caught_up(&self) {
+        let progress = self.printer.lines.progress();
+        while progress.has_backlog() && !progress.is_stuck() {
+            clock::sleep(POLL).await;
+        }
     }
+
+    /// Waits a short time for the last lines to be written, and says so if they aren't.
+    pub(super) async fn finish(self) {
+        let Printer { out, messages, lines, .. } = self.printer;
+        let progress_of_lines = lines.progress();
+        // The writer threads end when they have written everything and no queue is left.
+        drop((messages, lines));
+        let are_all_written = until_finished(&self.writers, FLUSH_TIMEOUT).await;
+        if !are_all_written {
+            report_unwritten_output(&progress_of_lines, out).await;
+        }
+    }
+}
+
+async fn until_finished(threads: &[JoinHandle<()>], limit: Duration) -> bool {
+    let finished = async {
+        while !threads.iter().all(JoinHandle::is_finished) {
+            clock::sleep(POLL).await;
+        }
+    };
+    clock::timeout(limit, finished).await.is_some()
+}
+
+async fn report_unwritten_output(progress: &Progress, out: Output) {
+    // In the same file, the message would end up within a line, if anywhere.
+    if !progress.has_backlog() || progress.is_dropping() || queue::are_streams_one_file() {
+        return;
+    }
+    let message =
+        "the last job output is lost, because it wasn't read in time. If its reader is just slow, raise --grace";
+    // stderr may be stalled too.
+    let report = move || out.report(&plain_event("output-dropped", message), message);
+    if let Ok(thread) = thread::Builder::new().spawn(report) {
+        until_finished(&[thread], FLUSH_TIMEOUT).await;
+    }
+}
+
+/// An event that isn't about a particular job.
+fn plain_event(event: &str, message: &str) -> Value {
+    json!({ "event": event, "name": null, "message": message })
+}
+
+fn message_batch(out: Output, event: &Value, message: &str) -> Batch {
+    Batch { stream: Stream::Stderr, bytes: (out.line(event, message) + "\n").into_bytes() }
 }
 
 impl Printer {
     fn event(&self, event: &str, message: &str) {
-        self.report(&json!({ "event": event, "name": null, "message": message }), message);
+        self.report(&plain_event(event, message), message);
     }
 
     fn report(&self, event: &Value, message: &str) {
-        let _ = self.messages.send(self.out.line(event, message));
+        self.messages.push_beyond_capacity(message_batch(self.out, event, message));
     }
 
     /// Logs the start or the end of a run.
@@ -193,8 +243,7 @@ impl Printer {
         event["catch_up"] = json!(is_catch_up);
         event["message"] = json!(message);
 
-        let bytes = (self.out.line(&event, &message) + "\n").into_bytes();
-        if let Err(batch) = self.lines.try_push(Batch { stream: Stream::Stderr, bytes }) {
+        if let Err(batch) = self.lines.try_push(message_batch(self.out, &event, &message)) {
             // The caller may be the scheduling thread, which must not block, so wait on a new one.
             let printer = self.clone();
             let _ = thread::Builder::new().spawn(move || printer.print(batch));

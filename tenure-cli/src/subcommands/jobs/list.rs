@@ -48,7 +48,7 @@ pub(super) async fn check(client: &Client, store: &StoreChoice, out: Output) -> 
     let jobs: Vec<JobInfo> = all_jobs.into_iter().filter(is_troubled).collect();
     let line = |job: &JobInfo| printable(&format!("{}: {}", job.name, trouble(job))) + "\n";
     let text = if out.json { jobs_json(&jobs) + "\n" } else { jobs.iter().map(line).collect() };
-    // The exit code must survive a closed pipe, where `Output::print_json_or_text` would exit with 0.
+    // The exit code says what was found, even if this fails.
     let _ = stdout().write_all(text.as_bytes());
 
     if is_store_empty {

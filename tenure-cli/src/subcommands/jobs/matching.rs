@@ -1,6 +1,5 @@
 //! `tenure jobs pause`, `resume` and `forget` with `--match`.
 
-use std::io::{Write, stdout};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -11,7 +10,7 @@ use tenure::{Client, Key};
 use super::list::pause_text;
 use crate::shared::confirm::confirm;
 use crate::shared::exit::{DECLINED, Failure, Result};
-use crate::shared::output::{Output, count, json, table};
+use crate::shared::output::{Output, count, table};
 use crate::shared::pattern::Pattern;
 
 /// What happened to one job.
@@ -133,9 +132,8 @@ fn keys(jobs: &[JobInfo]) -> tenure::Result<Vec<Key>> {
 /// Prints all rows, and then fails if any job did.
 fn report(verb: &str, rows: Vec<Row>, out: Output) -> Result<()> {
     let cells: Vec<_> = rows.iter().map(|row| vec![row.name.clone(), row.text.clone()]).collect();
-    let text = if out.json { json(&rows) + "\n" } else { table(&["NAME", "RESULT"], &cells) };
-    // On a closed pipe, `Output::print_json_or_text` would exit with 0 even after a failure.
-    let _ = stdout().write_all(text.as_bytes());
+    // A job's failure matters more than ours.
+    let _ = out.print_json_or_text(&rows, &table(&["NAME", "RESULT"], &cells));
 
     let changed = rows.iter().filter(|row| row.changed).count();
     let summary = format!("{verb} {changed} of {}", count(rows.len(), "matching job"));

@@ -1,7 +1,7 @@
 //! `--keep-output`: forwards the command's output and keeps its tail.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, PipeReader, PipeWriter, Read, Write, pipe, stderr, stdout};
+use std::io::{self, ErrorKind, PipeReader, PipeWriter, Read, pipe, stderr, stdout};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
@@ -18,6 +18,7 @@ use tenure::job::internals::Log;
 use super::transcript::{Stream, Transcript};
 use crate::shared::clock;
 use crate::shared::process::child::Streams;
+use crate::shared::process::relay;
 
 /// How much output is kept for the job's history. The store may truncate it further.
 const MAX_KEPT_BYTES: usize = 2_048;
@@ -137,7 +138,7 @@ impl Shared {
     ///
     /// Also returns if `destination` has no reader left. That closes the pipe, so the command's next write fails just
     /// as it would without us in between.
-    fn copy(&self, source: &Source, mut destination: File) -> io::Result<()> {
+    fn copy(&self, source: &Source, destination: File) -> io::Result<()> {
         let mut buffer = vec![0; 65_536];
         loop {
             // The wait is brief, so that we notice the command's end.
@@ -146,10 +147,11 @@ impl Shared {
             // We read under the mutex, but release it before we write, because a write may block.
             let mut transcript = self.transcript.lock();
             if self.has_command_ended.load(Ordering::SeqCst) {
-                // A background process may keep the pipe open forever, so don't read to EOF.
+                // A background process may keep the pipe open forever, so leave anything more to a relay.
                 let rest = source.read_rest(&mut transcript);
                 drop(transcript);
-                return self.pass_on(rest, &mut destination);
+                self.pass_on(rest, &destination)?;
+                return relay::start_if_needed(&source.pipe, destination.into());
             }
 
             // Any other result is a timeout or an interruption.
@@ -160,31 +162,23 @@ impl Shared {
                 }
                 transcript.add(&buffer[..length], source.stream);
                 drop(transcript);
-                self.pass_on(&buffer[..length], &mut destination)?;
+                self.pass_on(&buffer[..length], &destination)?;
             }
         }
     }
 
     /// Writes all bytes to `destination`, failing only on a broken pipe. Any other error is saved in `write_error`, and
     /// the remaining bytes are dropped.
-    fn pass_on(&self, mut bytes: &[u8], destination: &mut File) -> io::Result<()> {
-        while !bytes.is_empty() {
-            match destination.write(bytes) {
-                Ok(length) => bytes = &bytes[length..],
-                // Our parent may have made our output non-blocking.
-                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
-                    let _ = poll(&mut [PollFd::new(destination.as_fd(), PollFlags::POLLOUT)], CHECK_MS);
-                }
-                Err(error) if error.kind() == ErrorKind::BrokenPipe => return Err(error),
-                // Returning this error would close the command's pipe, killing it with SIGPIPE and hiding the real
-                // cause, such as a full disk.
-                Err(error) => {
-                    let _ = self.write_error.set(error);
-                    break;
-                }
+    fn pass_on(&self, bytes: &[u8], destination: &File) -> io::Result<()> {
+        match relay::write_all(destination.as_fd(), bytes) {
+            // Returning this error would close the command's pipe, killing it with SIGPIPE and hiding the real cause,
+            // such as a full disk.
+            Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+                let _ = self.write_error.set(error);
+                Ok(())
             }
+            written => written,
         }
-        Ok(())
     }
 }
 

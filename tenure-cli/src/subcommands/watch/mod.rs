@@ -16,7 +16,7 @@ use crate::shared::duration;
 use crate::shared::exit::{Failure, Result};
 use crate::shared::help::help;
 use crate::shared::lock_names::lock_names;
-use crate::shared::output::{Output, print, printable, unwrapped};
+use crate::shared::output::{Output, json, print_or_exit, printable, unwrapped};
 use crate::shared::reader::REST_FACTOR;
 use crate::shared::store::{StoreChoice, open_without_creating};
 use crate::shared::view::lock::{HolderJson, describe_holder, details, list};
@@ -125,7 +125,7 @@ fn draw(locks: &[LockInfo], name: Option<&str>) -> Result<()> {
     };
     let lines: String = text.lines().take(max_lines).map(|line| format!("{CLEAR_LINE}{line}\n")).collect();
     // `unwrapped` makes the terminal truncate long lines, so each takes one row.
-    print(&format!("{GO_TO_TOP_LEFT}{}{CLEAR_BELOW}", unwrapped(&lines)))
+    print_or_exit(&format!("{GO_TO_TOP_LEFT}{}{CLEAR_BELOW}", unwrapped(&lines)))
 }
 
 fn terminal_height() -> Option<usize> {
@@ -207,6 +207,7 @@ impl Entry {
         let at = &timestamp(at);
         let fence = self.holder.fence.map(|fence| format!(", fence {fence}")).unwrap_or_default();
         let text = printable(&format!("{at} {name} {change}: {}{fence}", describe_holder(&self.holder)));
-        out.print_json_or_text(&Change { change, at, name, holder: HolderJson::from(&self.holder) }, &text)
+        let change = Change { change, at, name, holder: HolderJson::from(&self.holder) };
+        print_or_exit(&if out.json { json(&change) } else { text })
     }
 }

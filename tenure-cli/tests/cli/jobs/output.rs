@@ -98,3 +98,30 @@ fn a_reader_that_stalls_changes_neither_the_stored_end_nor_the_output() {
         assert!(std::io::read_to_string(reader).unwrap() == "y\n".repeat(37_000) + last_line, "output was lost");
     }
 }
+
+#[test]
+fn what_a_command_leaves_behind_can_print_after_the_run_has_ended() {
+    let store = Store::sqlite();
+    store.script("server", "until [ -e go ] || [ ! -e server ]; do sleep 0.02; done; echo out; echo error >&2");
+    let (stdout, stdout_writer) = pipe().unwrap();
+    let (stderr, stderr_writer) = pipe().unwrap();
+    let mut command = run(&store, "-q -c", "echo first; nohup ./server &");
+    let running = Running::start(command.stdout(stdout_writer).stderr(stderr_writer));
+    drop(command);
+    assert_eq!(running.code(), 0);
+
+    File::create(store.path("go")).unwrap();
+    // These only end once the relays have exited too.
+    assert_eq!([stdout, stderr].map(|pipe| std::io::read_to_string(pipe).unwrap()), ["first\nout\n", "error\n"]);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_relay_does_not_keep_an_outer_flock() {
+    let store = Store::sqlite();
+    store.script("server", "while [ -e server ]; do sleep 0.02; done");
+    let tenure = env!("CARGO_BIN_EXE_tenure");
+    let run = format!("'{tenure}' run x --every 8783h --keep-output -c './server 9>&- &'");
+    assert!(store.shell(&format!("(flock 9 && {run}) 9> lock > log 2>&1")).status.success());
+    assert!(store.shell("flock -w 60 lock true").status.success());
+}

@@ -2,6 +2,8 @@
 
 mod descendants;
 mod environment;
+#[cfg(target_os = "linux")]
+mod helpers;
 mod killed;
 mod late_reply;
 mod loss;
