@@ -56,14 +56,14 @@ pub(super) fn faults(crontab: &Crontab, options: &Cron) -> Result<()> {
 pub(super) fn print(crontab: &Crontab, tags: &[String], out: Output) -> Result<()> {
     let jobs = &crontab.jobs;
     let has_placement_column = jobs.iter().any(|job| !job.options.placement.is_default());
-    let has_shell_column = jobs.iter().any(|job| job.bash.is_some());
+    let has_shell_column = jobs.iter().any(|job| runs_under(job).is_some());
     let mut rows = Vec::new();
     let mut json_rows = Vec::new();
     for job in jobs {
         let schedule = job.schedule.to_string();
         let times = next_times(job)?;
         let local_times = in_zone(&times, &job.zone);
-        let runs_under = job.bash.map(|bash| bash.as_str());
+        let runs_under = runs_under(job);
         let mut row = vec![job.line.to_string(), job.name.clone(), schedule.clone(), local_times];
         let placement = &job.options.placement;
         let runs_here = placement.matches(&crontab.identity.host, tags);
@@ -71,7 +71,7 @@ pub(super) fn print(crontab: &Crontab, tags: &[String], out: Output) -> Result<(
             row.push(placement_text(job, runs_here));
         }
         if has_shell_column {
-            row.push(runs_under.unwrap_or("-").to_owned());
+            row.push(runs_under.as_deref().unwrap_or("-").to_owned());
         }
         row.push(job.written_command.clone());
         rows.push(row);
@@ -101,6 +101,12 @@ pub(super) fn print(crontab: &Crontab, tags: &[String], out: Output) -> Result<(
     }
     header.push("COMMAND");
     out.print_json_or_text(&json_rows, &table(&header, &rows))
+}
+
+/// Such as `bash` or `sh -o pipefail`. `None` if the line's shell runs it as written.
+fn runs_under(job: &Job) -> Option<String> {
+    let shell = if job.has_stand_in { "bash" } else { job.shell().rsplit('/').next()? };
+    if job.has_pipefail { Some(format!("{shell} -o pipefail")) } else { job.has_stand_in.then(|| shell.to_owned()) }
 }
 
 /// Such as `yes`, `no (on db)` or `yes (each host, on web)`.

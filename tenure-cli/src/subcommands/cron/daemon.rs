@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::pin::pin;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -23,7 +23,7 @@ use super::reload::{self, Reloader};
 use super::reload_socket::{Request, Socket};
 use super::runner::Runner;
 use super::signals::{self, Received, Signals};
-use super::{Cron, generic_names, lookouts};
+use super::{Cron, generic_names, lookouts, withheld};
 use crate::shared::exit::{Failure, Result};
 use crate::shared::locking::acquire::LAST_REQUEST_LIMIT;
 use crate::shared::output::{Output, count};
@@ -103,8 +103,14 @@ async fn serve(
     let (failure_sender, mut last_failure) = watch::channel(String::new());
     let connect = async || {
         let client = store.open_for_cron().await?;
-        let lines = lines.borrow().clone();
-        generic_names::refuse_if_new(&client, &lines).await?;
+        let loaded = lines.borrow().clone();
+        let restored = withheld::restore_known_jobs(&client, &loaded).await?;
+        withheld::refuse_if_nothing_is_left(&restored, store, log).await?;
+        generic_names::refuse_if_new(&client, &restored).await?;
+        let has_reloaded_meanwhile = !Rc::ptr_eq(&loaded, &lines.borrow());
+        if !has_reloaded_meanwhile {
+            lines.replace(Rc::new(restored));
+        }
         Ok(client)
     };
     let mut opening = pin!(open(connect, log, &failure_sender, out));
@@ -142,6 +148,7 @@ async fn serve(
     let job_count = lines.summary();
     let file = options.file().display();
     log.event("started", &format!("keeping {job_count} of {file} on {}", store.name().place()));
+    withheld::report(&lines, &runner.alerts, log);
 
     let mut scheduled_jobs = Jobs::new(&runner);
     let listing = Listing::new(&runner, options, reloader.tags);
@@ -176,14 +183,20 @@ async fn serve(
     drop(socket);
     drop(lookouts);
     listing.begin_stop();
-    tokio::select! {
+    let end_of_grace = tokio::select! {
         biased;
-        () = stop(scheduled_jobs, options.grace, log, signals) => {}
+        end_of_grace = stop(scheduled_jobs, options.grace, log, signals) => end_of_grace,
         never = heartbeats => never,
-    }
+    };
     listing.leave(&mut member).await;
     // Closing withdraws in-flight requests, so that no lock is left behind.
     clock::timeout(LAST_REQUEST_LIMIT, client.close()).await;
+
+    tokio::select! {
+        () = log.until_reader_has_caught_up() => {}
+        () = clock::sleep_until(end_of_grace) => {}
+        () = signals.until_interrupt(log) => {}
+    }
     Ok(())
 }
 
@@ -251,7 +264,9 @@ async fn open(
 }
 
 /// Stops scheduling and waits for the runs in progress. They get TERM after `grace`, and KILL [`KILL_DELAY`] later.
-async fn stop(mut jobs: Jobs<'_>, grace: Duration, log: &Log, signals: &mut Signals) {
+/// Returns when the grace period ends, or ended.
+async fn stop(mut jobs: Jobs<'_>, grace: Duration, log: &Log, signals: &mut Signals) -> Instant {
+    let mut end_of_grace = clock::now() + grace;
     let run_count = jobs.stop_scheduling();
     if run_count > 0 {
         let running = count(run_count, "running job");
@@ -262,14 +277,16 @@ async fn stop(mut jobs: Jobs<'_>, grace: Duration, log: &Log, signals: &mut Sign
     for (time_before_signal, signal) in [(grace, Signal::SIGTERM), (KILL_DELAY, Signal::SIGKILL)] {
         tokio::select! {
             biased;
-            () = jobs.drive() => return,
+            () = jobs.drive() => return end_of_grace,
             () = clock::sleep(time_before_signal) => {}
             // Only INT shortens the wait. A second TERM does not, because timeout(1) sends each signal twice.
             () = signals.until_interrupt(log) => {}
         }
+        end_of_grace = clock::now();
         jobs.signal_runs(signal);
     }
 
     // The runs need some time to record that they were killed, and to release their locks.
     clock::timeout(KILL_DELAY, jobs.drive()).await;
+    end_of_grace
 }

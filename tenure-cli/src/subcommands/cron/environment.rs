@@ -8,13 +8,12 @@ use std::{env, io};
 
 use nix::unistd::{Uid, User};
 
-use super::crontab::Job;
+use super::crontab::{DEFAULT_SHELL, Job};
 use super::reload_socket;
 use crate::shared::home::advice_if_inherited;
 use crate::shared::process::{folder, systemd};
 use crate::shared::store::{StoreChoice, kubernetes, op_timeout, pin};
 
-pub(super) const DEFAULT_SHELL: &str = "/bin/sh";
 /// Prefix for variables that are meant for the command and that `tenure run` must not use.
 const RENAMED_PREFIX: &str = "TENURE_CRON_";
 
@@ -70,7 +69,7 @@ pub(super) fn set_from_line(run: &mut Command, job: &Job, store: &StoreChoice) -
 
     run.envs(login_variables);
     let restoring_script = set_variables(run, job, store);
-    let shell = job.variable("SHELL").filter(|shell| !shell.is_empty()).unwrap_or(DEFAULT_SHELL);
+    let shell = job.shell();
     run.env("SHELL", shell);
 
     let mut words = Vec::new();

@@ -34,20 +34,36 @@ pub(super) fn own_tags(cron: &Cron) -> Result<Vec<String>> {
     Ok(tags.into_iter().collect())
 }
 
+#[derive(Clone)]
 pub(super) struct Lines {
     pub(super) own: Vec<Rc<Job>>,
     /// The lines whose `--on` doesn't match this machine.
     pub(super) others: Vec<Rc<Job>>,
+    /// The lines that have a mistake, whichever machine they are for.
+    pub(super) withheld: Vec<Rc<Job>>,
     pub(super) identity: Identity,
+    tags: Vec<String>,
     daemon_options: Options,
 }
 
 impl Lines {
     pub(super) fn new(crontab: Crontab, tags: &[String]) -> Self {
-        let Crontab { jobs, identity, daemon_options, .. } = crontab;
-        let is_own = |job: &Rc<Job>| job.options.placement.matches(&identity.host, tags);
-        let (own, others) = jobs.into_iter().map(Rc::new).partition(is_own);
-        Self { own, others, identity, daemon_options }
+        let Crontab { jobs, withheld, identity, daemon_options, .. } = crontab;
+        let withheld = withheld.into_iter().map(Rc::new).collect();
+        let tags = tags.to_vec();
+        let mut lines = Self { own: Vec::new(), others: Vec::new(), withheld, identity, tags, daemon_options };
+        for job in jobs {
+            lines.add(Rc::new(job));
+        }
+        lines
+    }
+
+    pub(super) fn add(&mut self, job: Rc<Job>) {
+        if self.is_for_this_machine(&job) { self.own.push(job) } else { self.others.push(job) }
+    }
+
+    pub(super) fn is_for_this_machine(&self, job: &Job) -> bool {
+        job.options.placement.matches(&self.identity.host, &self.tags)
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &Rc<Job>> {

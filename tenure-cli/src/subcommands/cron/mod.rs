@@ -7,6 +7,7 @@
 //!     ├── with --check: print them, and exit             check.rs
 //!     ├── connect, wait for signals, and stop on TERM    daemon.rs, signals.rs
 //!     ├── refuse generic names in a new deployment       generic_names.rs
+//!     ├── leave out the lines with a mistake             withheld.rs
 //!     ├── stay on the list of machines                   listing.rs
 //!     ├── watch the jobs of other machines               lookouts.rs
 //!     ├── choose the store, and reload on HUP            reload.rs
@@ -41,6 +42,7 @@ mod reload;
 mod reload_socket;
 mod runner;
 mod signals;
+mod withheld;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -157,6 +159,7 @@ pub(crate) async fn cron(store: Option<&str>, options: &Cron, build_cli: fn() ->
         let tags = lines::own_tags(options)?;
         let print_mistake = |event: &serde_json::Value, text: &str| out.report(event, text);
         let crontab = crontab::read(options, store, &build_cli(), &print_mistake)?;
+        crontab.reject_mistakes(&print_mistake)?;
         check::store(&crontab, store, options, out)?;
         check::print(&crontab, &tags, out)?;
         check::faults(&crontab, options)?;

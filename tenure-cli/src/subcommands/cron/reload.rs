@@ -5,6 +5,7 @@
 
 use std::rc::Rc;
 
+use serde_json::Value;
 use tenure::internals::has_secrets;
 
 use super::Cron;
@@ -107,9 +108,10 @@ impl Reloader<'_> {
             return Err(format!("{file} is not a regular file, so it cannot be read again without a restart"));
         }
 
-        let read_result =
-            crontab::read(self.options, self.store_option, self.root, &|event, text| self.log.report(event, text));
+        let report = |event: &Value, text: &str| self.log.report(event, text);
+        let read_result = crontab::read(self.options, self.store_option, self.root, &report);
         let crontab = read_result.map_err(|failure| failure.message)?;
+        crontab.reject_mistakes(&report).map_err(|failure| failure.message)?;
 
         let has_crontab_url_changed = crontab.store_url() != self.url_in_crontab;
         let store_problem = match store_of(&crontab, self.store_option, self.options) {

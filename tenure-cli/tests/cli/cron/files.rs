@@ -257,20 +257,16 @@ fn prose_and_input_that_is_meant_get_no_warning() {
 #[test]
 fn a_line_that_is_not_run_as_under_cron_gets_a_warning() {
     for (lines, jobs, expected) in [
-        ("@reboot ./start", 1, "@reboot is not run"),
         ("MAILTO=ops@example.com", 1, "start `tenure cron` with --on-failure CMD"),
         ("RANDOM_DELAY=10", 1, "is ignored"),
         ("TZ=Europe/Berlin", 1, "add CRON_TZ"),
         ("PATH=$PATH:/opt/bin", 1, "not expanded"),
-        ("0 0 31 2 * ./off", 1, "never runs"),
         ("# tenure: old\n# @daily ./old", 1, "no job directly below"),
         ("0 22-2 * * * ./night", 2, "tenure reads the schedule as \"0 22-23,0-2 * * *"),
         ("0 0 * * fri-mon ./weekend", 2, "0 0 * * 5-6,0-1"),
         ("0 0 */2 * mon ./odd", 2, "Kubernetes"),
-        ("@daily tar cf $(date +%F).tar .", 2, "write \\%"),
         ("@daily curl https://example.com/a%20b", 2, "write \\%"),
         ("@daily psql postgres://joe:a%40b@db1", 2, "write \\%"),
-        ("@daily psql -c \"delete from a where b like 'c%'\"", 2, "write \\%"),
         ("@daily cat ${FILE%.gz}", 2, "write \\%"),
         ("@daily stat -c %s file", 2, "write \\%"),
         ("@daily ./prune --above 90%", 2, "write \\%"),

@@ -13,9 +13,8 @@ const MASKED: &str = "so failed work counts as a success";
 fn a_pipe_that_hides_the_status_of_the_work_gets_a_warning() {
     let warned = [
         "tar c hunter2 | gzip > shop.gz",
-        "pg_dump ${DB:-shop} | gzip > shop.gz",
         "cd /srv && ./sync 2>&1 | /usr/bin/tee -a log && ./ping",
-        "PGPASSWORD=hunter2 pg_dump shop | ./upload",
+        "TOKEN=hunter2 tar c . | ./upload",
         "(./sync; ./mail) 2>&1 | logger -t sync",
         "flock lock -c './sync | gzip > out.gz'",
     ];

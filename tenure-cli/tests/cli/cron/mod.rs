@@ -1,8 +1,8 @@
 //! `tenure cron`: `files.rs` tests how it reads a crontab, `commands.rs` what a command gets, `daemon.rs` its life, and
 //! `deployments.rs` what becomes active at a start or a reload.
 
+mod advice;
 mod alerts;
-mod bash;
 mod changes;
 mod commands;
 mod connections;
@@ -16,13 +16,17 @@ mod inner_store;
 mod late;
 mod leftovers;
 mod masked;
+mod mistakes;
 mod names;
+mod once;
 mod other_apps;
+mod output;
 mod placeholders;
 mod placement;
 mod recipes;
 mod reload_socket;
 mod restarts;
+mod shell;
 mod wrappers;
 
 use std::fs::{self, File};

@@ -35,8 +35,8 @@ fn every_check_sees_through_every_wrapper() {
         ("./work | WRAPPER tee log", Some("status of its last program")),
         ("WRAPPER tar c /srv | ./upload", Some("status of its last program")),
         ("WRAPPER ssh -p 22 db1 tar c /srv | ./upload", Some("status of its last program")),
-        ("WRAPPER sh -c './work &> log'", Some("sh may be dash")),
-        ("WRAPPER su -s /bin/sh www -c './work &> log'", Some("sh may be dash")),
+        ("WRAPPER dash -c './work &2> log'", Some("without its lock")),
+        ("WRAPPER su -s /bin/sh www -c './work &2> log'", Some("without its lock")),
         ("./work | WRAPPER grep -v noise", Some("the exit code of `grep -v`")),
         ("WRAPPER logrotate shop.conf", Some("maintains the machine")),
         ("WRAPPER hostname | grep -q web1 && ./work", Some("tests the hostname")),
@@ -60,7 +60,8 @@ fn every_check_sees_through_every_wrapper() {
                 Some(warning) => matches!(said[..], [one] if one.contains(warning) && !one.contains("hunter2")),
                 None => said.is_empty(),
             };
-            assert!(checked.code == 0 && is_right, "{}: {said:?}", command.replace("WRAPPER", wrapper));
+            let code = if warning == Some("without its lock") { 64 } else { 0 };
+            assert!(checked.code == code && is_right, "{}: {said:?}", command.replace("WRAPPER", wrapper));
         }
     }
 }

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use tenure::Client;
 use tenure::job::internals::{Plan, Schedule};
 
+use super::mistakes::Mistake;
 use super::options::Options;
+
+pub(crate) const DEFAULT_SHELL: &str = "/bin/sh";
 
 #[derive(Clone, Debug)]
 pub(crate) struct Job {
@@ -29,13 +32,16 @@ pub(crate) struct Job {
     pub(crate) schedule: Schedule,
     pub(crate) options: Options,
     pub(crate) written_command: String,
-    /// What the job's shell runs: the command as written, or a wrapper that passes it to bash.
+    /// What the job's shell runs: the command as written, unless one of the next two fields is set.
     pub(crate) command: String,
-    /// Set if `command` is a bash wrapper.
-    pub(crate) bash: Option<Bash>,
+    /// Whether `command` turns `pipefail` on for a dump's pipeline.
+    pub(crate) has_pipefail: bool,
+    /// Whether `command` hands the line over to bash.
+    pub(crate) has_stand_in: bool,
     /// The command's stdin: the text after the first `%`.
     pub(crate) input: String,
     pub(super) variables: Variables,
+    pub(crate) mistake: Option<Mistake>,
 }
 
 impl Job {
@@ -57,6 +63,15 @@ impl Job {
 
     pub(crate) fn variable(&self, name: &str) -> Option<&str> {
         self.variables().rfind(|(other, _)| *other == name).map(|(_, value)| value)
+    }
+
+    /// Whether the command gets this variable, from the crontab or from our own environment.
+    pub(super) fn has_variable(&self, name: &str) -> bool {
+        self.variable(name).is_some() || std::env::var_os(name).is_some()
+    }
+
+    pub(crate) fn shell(&self) -> &str {
+        self.variable("SHELL").filter(|shell| !shell.is_empty()).unwrap_or(DEFAULT_SHELL)
     }
 
     pub(crate) fn plan(&self, client: &Client, schedule: Schedule) -> tenure::Result<Plan> {
@@ -84,28 +99,4 @@ pub(super) struct Variables {
 pub(super) struct Variable {
     pub(super) name: String,
     pub(super) value: String,
-}
-
-/// How bash runs a line.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Bash {
-    /// For a line with `&>`, which dash reads as `&` and `>`.
-    Plain,
-    WithPipefail,
-}
-
-impl Bash {
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Plain => "bash",
-            Self::WithPipefail => "bash -o pipefail",
-        }
-    }
-
-    pub(super) fn options(self) -> &'static [&'static str] {
-        match self {
-            Self::Plain => &[],
-            Self::WithPipefail => &["-o", "pipefail"],
-        }
-    }
 }

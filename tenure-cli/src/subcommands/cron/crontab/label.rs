@@ -2,7 +2,7 @@
 //!
 //! Any argument to an unknown program could be a password, so we only keep words whose position or form rules that out.
 
-use super::name;
+use super::{name, substitutions};
 
 /// In characters.
 const LABEL_MAX: usize = 120;
@@ -26,8 +26,9 @@ pub(super) fn whole(command: &str) -> String {
 
 /// Keeps the command's programs, scripts, tasks and long option names.
 ///
-/// All other words are replaced by [`HIDDEN`].
+/// All other words are replaced by [`HIDDEN`], and so is everything in a command substitution.
 pub(super) fn without_secrets(command: &str) -> String {
+    let command = &substitutions::separate(command).outside;
     // An unclosed quote yields no words, which hides the whole command.
     let words = shlex::split(command).unwrap_or_default();
     let main_program = name::program(command);

@@ -2,19 +2,21 @@
 //!
 //! `parser.rs` turns lines into the jobs defined in `job.rs`. `line.rs` handles line syntax, `options.rs` the comment
 //! above a job, `name.rs` default names, `repeats.rs` lines that share a default name, and `label.rs` the part of a
-//! command that gets stored. `placement.rs` says which machines run a line, and `habits/` warns about jobs that work
-//! under cron but not under tenure.
+//! command that gets stored. `placement.rs` says which machines run a line, `mistakes.rs` finds the errors that only
+//! affect their own line, and `habits/` warns about jobs that work under cron but not under tenure.
 
 mod habits;
 mod job;
 mod label;
 mod line;
+mod mistakes;
 mod name;
 mod options;
 mod parser;
 mod placement;
 mod release;
 mod repeats;
+mod substitutions;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -25,8 +27,9 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use siphasher::sip::SipHasher13;
 
-pub(super) use self::job::Job;
+use self::habits::shell::features::Features;
 use self::job::Variable;
+pub(super) use self::job::{DEFAULT_SHELL, Job};
 pub(super) use self::options::Options;
 pub(super) use self::parser::StoreVariable;
 use self::parser::{Parser, Warning};
@@ -44,6 +47,10 @@ const ERRORS_MAX: usize = 20;
 
 pub(super) struct Crontab {
     pub(super) jobs: Vec<Job>,
+    /// The lines with a mistake.
+    pub(super) withheld: Vec<Job>,
+    /// The crontab's path as it was given.
+    file: String,
     pub(super) store: Option<StoreVariable>,
     /// Whether TENURE_STORE is set but empty for some job. Such a value is not in `store`.
     pub(super) has_empty_store: bool,
@@ -55,6 +62,7 @@ pub(super) struct Crontab {
 }
 
 /// Which file was read, and where.
+#[derive(Clone)]
 pub(super) struct Identity {
     /// The host name that's appended to `--each-host` jobs.
     pub(super) host: String,
@@ -66,12 +74,22 @@ impl Crontab {
     pub(super) fn store_url(&self) -> Option<String> {
         self.store.as_ref().map(|store| store.url.clone())
     }
+
+    /// Treats the mistakes like any other errors.
+    pub(super) fn reject_mistakes(&self, report: Report<'_>) -> Result<()> {
+        fail_if_any(&errors_for_mistakes(&self.withheld), &self.file, report)
+    }
+}
+
+fn errors_for_mistakes(jobs: &[Job]) -> Vec<String> {
+    let error_of = |job: &Job| Some(format!("{}:{}: {}", job.file, job.line, job.mistake.as_ref()?.message));
+    jobs.iter().filter_map(error_of).take(ERRORS_MAX).collect()
 }
 
 /// Receives a message both as a JSON event and as text.
 pub(super) type Report<'a> = &'a dyn Fn(&Value, &str);
 
-/// Parses the crontab, passing each warning to `report`. Fails if the file has any errors.
+/// Parses the crontab, passing each warning to `report`. Fails if the file has any errors besides mistakes.
 ///
 /// `root` is the CLI's clap definition, used to parse `# tenure:` comments. `store_option` is the value of `--store`.
 pub(super) fn read(
@@ -86,7 +104,11 @@ pub(super) fn read(
     let path = folder::resolve_in_current_release(cron.file());
     let bytes = read_file(&path).map_err(|why| Failure::usage(format!("{file}: {why}")))?;
     let mut parser = Parser::new(cron, given_app(cron)?, root);
-    let errors = parse(&bytes, &mut parser);
+    let mut errors = parse(&bytes, &mut parser);
+    if !errors.is_empty() {
+        errors.extend(errors_for_mistakes(&parser.jobs));
+        errors.truncate(ERRORS_MAX);
+    }
 
     let warn = |line: Option<usize>, text: &str| {
         let message = match line {
@@ -100,26 +122,32 @@ pub(super) fn read(
     }
     fail_if_any(&errors, &parser.file, report)?;
 
-    if parser.jobs.is_empty() {
-        warn(None, "the file has no jobs");
-    } else if let Some(text) = missing_app_warning(&parser) {
-        warn(None, &text);
-    }
-
     // The shared list of variables is only complete now.
     let all_variables: Arc<[Variable]> = Arc::from(std::mem::take(&mut parser.variables));
+    let mut features = Features::default();
+    let mut warnings = Vec::new();
     for job in &mut parser.jobs {
         job.variables.all = all_variables.clone();
         inherit_from_daemon(&mut job.options, cron);
-        habits::bash::use_if_needed(job);
+        if let Some(text) = habits::shell::adapt(job, &mut features) {
+            warnings.push(Warning { line: job.line, text });
+        }
     }
 
-    let mut warnings = habits::faults(&parser.jobs);
-    let first_generic = parser.jobs.iter().find(|job| job.has_generic_name);
-    let faulty_lines = warnings.iter().map(|fault| fault.line).chain(first_generic.map(|job| job.line)).collect();
-    warnings.extend(habits::warnings(&parser.jobs, store_option));
+    // Warnings may quote a job's name, which a mistake may have filled with a secret.
+    let sound_jobs: Vec<Job> = parser.jobs.iter().filter(|job| job.mistake.is_none()).cloned().collect();
+    if parser.jobs.is_empty() {
+        warn(None, "the file has no jobs");
+    } else if let Some(text) = missing_app_warning(&parser, &sound_jobs) {
+        warn(None, &text);
+    }
+
+    warnings.extend(habits::faults(&sound_jobs, &mut features));
+    let first_generic = sound_jobs.iter().find(|job| job.has_generic_name);
+    parser.faulty_lines.extend(warnings.iter().map(|fault| fault.line).chain(first_generic.map(|job| job.line)));
+    warnings.extend(habits::warnings(&sound_jobs, store_option));
     if cron.check {
-        warnings.extend(habits::masked_failures(&parser.jobs));
+        warnings.extend(habits::masked_failures(&sound_jobs));
     }
     warnings.sort_by_key(|warning| warning.line);
     for warning in warnings {
@@ -132,12 +160,16 @@ pub(super) fn read(
     let digest = format!("{:08x}", SipHasher13::new().hash(&bytes) >> 32);
     let mut daemon_options = Options::default();
     inherit_from_daemon(&mut daemon_options, cron);
+    let identity = Identity { host, app: parser.app(), digest };
+    let (jobs, withheld) = parser.jobs.into_iter().partition(|job| job.mistake.is_none());
     Ok(Crontab {
-        identity: Identity { host, app: parser.app(), digest },
-        jobs: parser.jobs,
+        identity,
+        jobs,
+        withheld,
+        file: parser.file,
         store: parser.store,
         has_empty_store: parser.has_empty_store,
-        faulty_lines,
+        faulty_lines: parser.faulty_lines,
         daemon_options,
     })
 }
@@ -147,14 +179,14 @@ fn inherit_from_daemon(options: &mut Options, cron: &Cron) {
 }
 
 /// A warning if default names may differ between machines, or collide with those of another application.
-fn missing_app_warning(parser: &Parser) -> Option<String> {
-    let first_unnamed = parser.jobs.iter().find(|job| job.options.name.is_none())?;
+fn missing_app_warning(parser: &Parser, jobs: &[Job]) -> Option<String> {
+    let first_unnamed = jobs.iter().find(|job| job.options.name.is_none())?;
     let reason = if let Some(variable) = &parser.variable_in_names {
         format!(
             "because default names otherwise depend on variables such as {variable}, so that machines with different values \
              each run the job"
         )
-    } else if parser.jobs.iter().any(|job| job.has_generic_name) {
+    } else if jobs.iter().any(|job| job.has_generic_name) {
         "so that the names of these jobs cannot collide with those of another application on this store".to_owned()
     } else {
         return None;
@@ -203,7 +235,13 @@ fn parse(bytes: &[u8], parser: &mut Parser) -> Vec<String> {
         return errors;
     }
 
+    // The message quotes the job's name, which a mistake may have filled with a secret.
+    let mistaken_lines: BTreeSet<usize> =
+        parser.jobs.iter().filter(|job| job.mistake.is_some()).map(|job| job.line).collect();
     for repeat in parser.names.repeats(&parser.jobs) {
+        if mistaken_lines.contains(&repeat.line) {
+            continue;
+        }
         if !repeat.is_error {
             parser.warnings.push(Warning { line: repeat.line, text: repeat.message });
         } else if errors.len() < ERRORS_MAX {

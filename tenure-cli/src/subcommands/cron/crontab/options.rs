@@ -118,6 +118,11 @@ impl Reader {
         Self { run }
     }
 
+    /// The definition of a comment's words.
+    pub(super) fn definition(&self) -> &Command {
+        &self.run
+    }
+
     /// `comment` is the text after `# tenure:`.
     pub(super) fn read(&mut self, comment: &str) -> Result<Options, String> {
         let mut words = shlex::split(comment).ok_or("the options have an unclosed quote. Close it")?;

@@ -3,7 +3,7 @@
 //! A `# tenure: NAME OPTIONS` comment directly above a job sets its name and options, and may span several lines. An
 //! unnamed job gets a default name from the `Namer`, prefixed with the application name or else the file name.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::env;
 use std::ffi::OsString;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use tenure::job::internals::{Schedule, useless_delay_warning};
 use super::job::{Job, Variable, Variables};
 use super::label;
 use super::line::{self, Line};
+use super::mistakes::{self, DetachedComment, Mistake};
 use super::name::Namer;
 use super::options::{self, Options};
 use super::release::may_name_release;
@@ -46,6 +47,8 @@ pub(super) struct Parser {
     pub(super) line_number: usize,
     pub(super) jobs: Vec<Job>,
     pub(super) warnings: Vec<Warning>,
+    /// The lines whose warning makes `--check` fail.
+    pub(super) faulty_lines: BTreeSet<usize>,
     pub(super) variables: Vec<Variable>,
     /// For each name, the index of its latest value in `variables`.
     latest: HashMap<String, usize>,
@@ -57,6 +60,8 @@ pub(super) struct Parser {
     machine_zone: Result<String, String>,
     /// The words of the `# tenure:` lines directly above the next line.
     comment: Option<String>,
+    /// The next job may be the one that this was meant for.
+    detached_comment: Option<DetachedComment>,
     previous_line_resembles_options: bool,
     options_reader: options::Reader,
     namer: Namer,
@@ -84,6 +89,7 @@ impl Parser {
             line_number: 0,
             jobs: Vec::new(),
             warnings: Vec::new(),
+            faulty_lines: BTreeSet::new(),
             variables: Vec::new(),
             latest: HashMap::new(),
             store: None,
@@ -91,6 +97,7 @@ impl Parser {
             zone: cron.tz.clone(),
             machine_zone: Schedule::machine_zone().map_err(|error| error.to_string()),
             comment: None,
+            detached_comment: None,
             previous_line_resembles_options: false,
             options_reader: options::Reader::new(root),
             namer,
@@ -121,8 +128,11 @@ impl Parser {
         if !is_ignored {
             check_encoding_and_length(bytes, comment_above.as_deref())?;
         }
-        if comment_above.is_some() && !can_use_comment_above {
-            self.warn_of_line_above("there is no job directly below this comment, so it is ignored");
+        if let Some(comment) = comment_above.as_deref().filter(|_| !can_use_comment_above) {
+            self.detach(comment);
+        }
+        if is_ignored && self.detached_comment.is_some() && mistakes::is_disabled_job(&text) {
+            self.detached_comment = None;
         }
 
         match line {
@@ -139,18 +149,47 @@ impl Parser {
             }
             Line::Variable { name, value } => self.add_variable(name, value),
             Line::Job { when, rest } => {
-                let mut options = match comment_above {
-                    Some(words) => self.options_reader.read(&words)?,
+                let detached_comment = self.detached_comment.take();
+                let mut options = match &comment_above {
+                    Some(words) => self.options_reader.read(words)?,
                     None => Options::default(),
                 };
                 options.inherit_late(self.late);
-                self.add_job(when, rest, options)
+                let mistake = self.mistake_in_comments(&options, comment_above.as_deref(), detached_comment);
+                self.add_job(when, rest, options, mistake)
             }
         }
     }
 
+    /// Handles a `# tenure:` comment on the previous line that has no job below it.
+    fn detach(&mut self, comment: &str) {
+        self.warn_of_line_above("there is no job directly below this comment, so it is ignored");
+        if let Ok(options) = self.options_reader.read(comment)
+            && !options.placement.is_default()
+        {
+            self.detached_comment = Some(DetachedComment { line: self.line_number - 1, options });
+        }
+    }
+
+    fn mistake_in_comments(
+        &self,
+        options: &Options,
+        comment: Option<&str>,
+        detached_comment: Option<DetachedComment>,
+    ) -> Option<Mistake> {
+        if let Some(mistake) = detached_comment.and_then(|detached| detached.mistake_of(options)) {
+            return Some(mistake);
+        }
+        mistakes::of_given_name(options.name.as_deref()?, comment?, self.options_reader.definition())
+    }
+
     fn warn(&mut self, text: impl Into<String>) {
         self.warnings.push(Warning { line: self.line_number, text: text.into() });
+    }
+
+    fn warn_that_line_never_runs(&mut self, text: impl Into<String>) {
+        self.faulty_lines.insert(self.line_number);
+        self.warn(text);
     }
 
     fn warn_of_line_above(&mut self, text: &str) {
@@ -238,9 +277,15 @@ impl Parser {
     /// A job that can never run is skipped with a warning.
     ///
     /// `when` is the line's schedule, `rest` is all that follows it, and `options` are from the comment above the line.
-    fn add_job(&mut self, when: String, rest: &str, options: Options) -> Result<(), String> {
+    fn add_job(
+        &mut self,
+        when: String,
+        rest: &str,
+        options: Options,
+        mut mistake: Option<Mistake>,
+    ) -> Result<(), String> {
         if when.eq_ignore_ascii_case("@reboot") {
-            self.warn(
+            self.warn_that_line_never_runs(
                 "@reboot is not run. Start the command as a service, or with `tenure lead` if only one machine may run \
                  it",
             );
@@ -257,7 +302,9 @@ impl Parser {
         let schedule = match Schedule::cron(&when, Some(&zone)) {
             Ok(schedule) => schedule,
             Err(_) if Schedule::never_matches(&when) => {
-                self.warn(format!("{when:?} matches no valid date, so this job never runs"));
+                self.warn_that_line_never_runs(format!(
+                    "{when:?} matches no valid date, so this job never runs. To disable a line, comment it out"
+                ));
                 return Ok(());
             }
             Err(error) => return Err(error.to_string()),
@@ -288,12 +335,13 @@ impl Parser {
                 if self.variable_in_names.is_none() {
                     self.variable_in_names = self.namer.unstable_variable.clone();
                 }
+                mistake = mistake.or_else(|| mistakes::of_default_name(&command));
                 self.namer.name(&when, rest, &command)
             }
         };
         // A job already holds the lock with its own name, so its command can't acquire it.
         if line::takes_lock(&command, &name) {
-            self.warn(format!(
+            self.warn_that_line_never_runs(format!(
                 "the command asks tenure for {name:?}, which this job already holds, so it would never run. Write only \
                  the command after `--`"
             ));
@@ -316,9 +364,11 @@ impl Parser {
             options,
             written_command: command.clone(),
             command,
-            bash: None,
+            has_pipefail: false,
+            has_stand_in: false,
             input: input.unwrap_or_default(),
             variables: Variables { all: Arc::default(), count_above: self.variables.len() },
+            mistake,
         };
         self.check_with_library(&job).map_err(|error| error.to_string())?;
 

@@ -1,7 +1,7 @@
 //! Work that runs in the background by mistake, and work that should run there but doesn't.
 
-use super::words::{Script, Token};
-use super::wrappers::file_name;
+use super::shell::features::{Feature, Features, is_like_sh};
+use super::words::{Script, Token, operators, texts};
 use super::{Job, Line, advice_to_keep_name};
 
 /// Commands that run every minute and start a web framework's due tasks, in Laravel, Crunz, Yii, Magento and Symfony
@@ -9,37 +9,58 @@ use super::{Job, Line, advice_to_keep_name};
 const DISPATCHERS: [&str; 3] = ["schedule:run", "schedule/run", "cron:run"];
 const SHELL_OPERATORS: &str = ";&|<>()";
 
-/// Warns about a redirection whose `&` backgrounds the work.
-pub(super) fn ampersand_redirect(line: &Line<'_>) -> Option<String> {
-    if line.is_in_background() {
-        return None;
+/// The feature that the redirections in a masked command need. `2&>1` doesn't count, because it's a typo that would send
+/// the output to a file named 1.
+pub(super) fn redirection_in(masked: &str) -> Option<Feature> {
+    let masked = masked.replace(" 2&>1", "");
+    if masked.contains("&>>") {
+        return Some(Feature::AppendingRedirection);
     }
+    operators(&masked).iter().any(|(_, operator)| *operator == "&>").then_some(Feature::Redirection)
+}
 
-    let has =
-        |script: &Script, operator| !script.is_in_background() && script.tokens.contains(&Token::Operator(operator));
-    let (mistake, cure) = if line.scripts.iter().any(|script| has(script, "&>") && may_be_dash(script, line.job)) {
-        ("sh may be dash, which reads `&>` as `&` and `>`", "Write `> FILE 2>&1`, or `>> FILE 2>&1` to append")
-    } else if line.scripts.iter().any(|script| has(script, "&2>")) {
-        (
-            "the shell reads `&2>` as `&` and `2>`",
-            "Write `2> FILE`, and `&` at the end only if the job should run in the background",
-        )
-    } else {
-        return None;
-    };
+/// Finds a redirection whose `&` backgrounds the work. `shell.rs` takes care of a `&>` in the line itself.
+pub(super) fn ampersand_redirect(line: &Line<'_>, features: &mut Features) -> Option<String> {
+    let (mistake, cure) = foreground_scripts(line).find_map(|script| {
+        let shell = script.shell.as_deref().unwrap_or(line.job.shell());
+        let is_dash = |features: &mut Features| {
+            !script.is_in_container() && is_like_sh(shell) && !features.has(shell, Feature::Redirection)
+        };
+        if script.tokens.contains(&Token::Operator("&2>")) {
+            let cure = "Write `2> FILE`, and `&` at the end only if the job should run in the background";
+            Some(("the shell reads `&2>` as `&` and `2>`", cure))
+        } else if has_misspelt_redirection(script) && is_dash(features) {
+            Some(("`2&>1` is a misspelt `2>&1`, whose `&` ends the command", "Write `> FILE 2>&1`"))
+        } else if !script.is_whole_line() && script.tokens.contains(&Token::Operator("&>")) && is_dash(features) {
+            Some(("the shell after `-c` reads `&>` as `&` and `>`", "Write `> FILE 2>&1`, or `>> FILE 2>&1` to append"))
+        } else {
+            None
+        }
+    })?;
     Some(format!(
         "{mistake}. The work then runs in the background without its lock, and each failure counts as a success. {cure}{}",
         advice_to_keep_name(line.job)
     ))
 }
 
-/// Doesn't inspect this machine's `sh`, because other machines may have a different one.
-fn may_be_dash(script: &Script, job: &Job) -> bool {
-    if script.is_whole_line() && job.bash.is_some() {
-        return false;
-    }
-    let shell = script.shell.as_deref().or_else(|| job.variable("SHELL")).unwrap_or_default();
-    ["", "sh", "dash"].contains(&file_name(shell))
+/// Warns about `docker exec app sh -c './work &> log'`.
+pub(super) fn redirect_in_container(line: &Line<'_>) -> Option<String> {
+    let may_be_dash =
+        |script: &Script| script.is_in_container() && matches!(script.shell.as_deref(), Some("sh" | "dash"));
+    foreground_scripts(line).find(|script| may_be_dash(script) && script.tokens.contains(&Token::Operator("&>")))?;
+    Some(format!(
+        "the container's sh may be dash, which reads `&>` as `&` and `>`, and runs the work in the background without its \
+         lock. Write `> FILE 2>&1`, or `>> FILE 2>&1` to append{}",
+        advice_to_keep_name(line.job)
+    ))
+}
+
+fn foreground_scripts<'a>(line: &'a Line<'_>) -> impl Iterator<Item = &'a Script> {
+    line.scripts.iter().filter(|script| !line.is_in_background() && !script.is_in_background())
+}
+
+fn has_misspelt_redirection(script: &Script) -> bool {
+    texts(&script.tokens).windows(3).any(|three| three == ["2", "&>", "1"])
 }
 
 /// Warns if one of the [`DISPATCHERS`] runs in the foreground, where a long task would make it miss the following
@@ -63,8 +84,8 @@ pub(super) fn dispatcher(job: &Job) -> Option<String> {
     Some(format!(
         "{dispatcher} starts the tasks that are due in the current minute. Each run waits for the previous one, so a \
          long task makes it skip the following minutes. End the line with `>> /dev/null 2>&1 &`, so that the run ends \
-         immediately. With --keep-output, a background dispatcher is killed when it first prints, unless its output is \
-         redirected{}",
+         immediately. Unless its output is redirected, a background dispatcher is killed if it prints after \
+         `tenure cron` has stopped{}",
         advice_to_keep_name(job)
     ))
 }

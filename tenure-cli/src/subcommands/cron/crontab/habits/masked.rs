@@ -1,9 +1,9 @@
 //! Lines whose exit status can't be that of their work, so that a failure counts as a success.
 
-use super::bash::DATABASE_DUMPS;
+use super::shell::dumps::{DATABASE_DUMPS, is_dump_pipeline, is_pipefail_unsafe_program};
 use super::words::{Script, Step, Token, has_short_option, steps, texts, texts_outside_substitutions};
 use super::wrappers::{file_name, local_command, remote_command};
-use super::{Bash, Line, advice_to_keep_name};
+use super::{Line, advice_to_keep_name};
 
 /// Programs that pass on or store their input, and succeed even if the program that feeds them has failed.
 const SINKS: [&str; 19] = [
@@ -27,8 +27,6 @@ const SINKS: [&str; 19] = [
     "sed",
     "awk",
 ];
-/// Programs that can make a healthy pipeline fail under `pipefail`: with no match, or by closing their input early.
-const PIPEFAIL_UNSAFE: [&str; 5] = ["grep", "egrep", "fgrep", "head", "yes"];
 /// Programs that report on the preceding work.
 const REPORTERS: [&str; 8] = ["curl", "wget", "echo", "printf", "date", "logger", "mail", "touch"];
 /// Commands that only prepare the work, or test whether it is due.
@@ -61,13 +59,14 @@ pub(super) fn warnings(line: &Line<'_>, later: &[Line<'_>]) -> Vec<String> {
 
 /// Warns about `work | gzip`.
 fn masking_pipe(line: &Line<'_>, script: &Script, steps: &[Step<'_>], later: &[Line<'_>]) -> Option<String> {
-    let has_pipefail = script.is_whole_line() && line.job.bash == Some(Bash::WithPipefail);
-    if has_pipefail || line.checks_its_pipes() {
+    if line.checks_its_pipes() {
         return None;
     }
-    let programs: Vec<Vec<&str>> = steps.iter().map(programs_of).collect();
+    let has_pipefail =
+        |step: &Step<'_>| script.is_whole_line() && line.job.has_pipefail && is_dump_pipeline(&step.stages);
+    let programs: Vec<Vec<&str>> = steps.iter().filter(|step| !has_pipefail(step)).map(programs_of).collect();
     let has_picky_stage =
-        |programs: &Vec<&str>| programs.len() > 1 && programs.iter().any(|name| PIPEFAIL_UNSAFE.contains(name));
+        |programs: &Vec<&str>| programs.len() > 1 && programs.iter().any(|name| is_pipefail_unsafe_program(name));
     if programs.iter().any(has_picky_stage) || !programs.iter().any(|programs| hides_work(programs)) {
         return None;
     }

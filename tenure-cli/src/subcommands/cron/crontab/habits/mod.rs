@@ -2,24 +2,25 @@
 //!
 //! Each check inspects the parsed jobs without modifying them. Its warning explains the problem and suggests a fix that
 //! also silences the warning. Warnings never quote arguments, which may be secrets, and a check that is unsure about a
-//! line stays quiet. Where running the line under bash is a safe cure, `bash.rs` does that instead.
+//! line stays quiet. `shell.rs` cures two faults instead of warning about them.
 //!
 //! `words.rs` tokenizes a command, and `wrappers.rs` finds the program in it. Each check's table of test cases is in
 //! `tests/cli/cron/habits.rs`.
 
 mod background;
-pub(super) mod bash;
 mod conditions;
 mod flock;
 mod inner_store;
 mod machines;
 mod masked;
 mod names;
+pub(super) mod shell;
 mod words;
 mod wrappers;
 
+use self::shell::features::Features;
 use self::words::Script;
-use super::job::{Bash, Job};
+use super::job::Job;
 use super::options::is_odd_space;
 use super::parser::Warning;
 use crate::shared::{clock, duration};
@@ -61,10 +62,15 @@ pub(super) fn warnings(jobs: &[Job], store_option: Option<&str>) -> Vec<Warning>
 }
 
 /// The warnings that make `--check` fail. The daemon still runs these jobs, so that an upgrade doesn't stop them.
-pub(super) fn faults(jobs: &[Job]) -> Vec<Warning> {
+pub(super) fn faults(jobs: &[Job], features: &mut Features) -> Vec<Warning> {
     let mut faults = Vec::new();
-    for job in jobs {
-        let texts = [names::unexpanded_variable(job), names::value_as_name(job), bash::missing(job)];
+    for line in lines_of(jobs) {
+        let job = line.job;
+        let texts = [
+            names::unexpanded_variable(job),
+            names::value_as_name(job),
+            background::ampersand_redirect(&line, features),
+        ];
         for text in texts.into_iter().flatten() {
             faults.push(Warning { line: job.line, text });
         }
@@ -106,7 +112,7 @@ fn check(line: &Line<'_>) -> Vec<String> {
         return vec![warning];
     }
 
-    let mut warnings = vec![background::ampersand_redirect(line)];
+    let mut warnings = vec![background::redirect_in_container(line)];
     // The fix for a dispatcher ends the line with `&`, so its exit code no longer counts and nothing can follow it.
     let dispatcher = background::dispatcher(line.job);
     if dispatcher.is_some() {

@@ -4,7 +4,7 @@
 use super::wrappers::{self, file_name};
 
 /// Each operator must come before its prefixes. `&2>` isn't a real operator, but a mistake that we look for.
-const OPERATORS: [&str; 15] = ["&2>", "&>", "&&", "&", "||", "|&", "|", ">&", "<&", ">", "<", ";", "(", ")", "`"];
+const OPERATORS: [&str; 16] = ["&2>", "&>", "&&", "&", "||", "|&", "|", ">&", ">|", "<&", ">", "<", ";", "(", ")", "`"];
 /// The operators that start a new command.
 const BEFORE_PROGRAM: [&str; 8] = ["&&", "&", "||", "|&", "|", ";", "(", "`"];
 const SHELLS: [&str; 6] = ["sh", "dash", "ash", "bash", "ksh", "zsh"];
@@ -68,6 +68,11 @@ impl Script {
     /// Whether this is the line itself, rather than an argument to `-c`.
     pub(super) fn is_whole_line(&self) -> bool {
         self.runner.is_empty()
+    }
+
+    /// Whether its shell comes from another file system, so that ours says nothing about it.
+    pub(super) fn is_in_container(&self) -> bool {
+        self.runner.iter().any(|word| ["chroot", "docker", "docker-compose", "podman"].contains(&file_name(word)))
     }
 
     pub(super) fn is_in_background(&self) -> bool {
@@ -205,7 +210,7 @@ pub(super) fn has_short_option(word: &str, letter: char) -> bool {
 /// `shlex` doesn't know about operators or report which words were quoted. So we pad anything that looks like an
 /// operator with spaces, which only makes it a separate word if it's neither quoted nor escaped. NUL bytes, which can't
 /// occur in a crontab, mark the padding for removal.
-fn split(text: &str) -> Vec<Token> {
+pub(super) fn split(text: &str) -> Vec<Token> {
     let mut spaced = String::new();
     let mut rest = text;
     while let Some(letter) = rest.chars().next() {
@@ -218,6 +223,21 @@ fn split(text: &str) -> Vec<Token> {
         }
     }
     shlex::split(&spaced).unwrap_or_default().iter().map(|word| to_token(word)).collect()
+}
+
+/// Each operator in a [masked](super::super::substitutions::mask) command, with its position.
+pub(super) fn operators(masked: &str) -> Vec<(usize, &'static str)> {
+    let mut found = Vec::new();
+    let mut next = 0;
+    for (position, _) in masked.char_indices() {
+        if position >= next
+            && let Some(operator) = OPERATORS.iter().find(|operator| masked[position..].starts_with(**operator))
+        {
+            found.push((position, *operator));
+            next = position + operator.len();
+        }
+    }
+    found
 }
 
 fn to_token(word: &str) -> Token {
