@@ -124,7 +124,7 @@ cargo xtask: tests, checks and benchmarks of tenure
       Runs the benchmarks and prints their results as one table.
   cargo xtask bench --peers [NAME,NAME…] [--scenarios NAME,NAME…] [--rounds N] [--seconds S]
       Compares tenure with other lock libraries, N times (5), and writes the results to docs/benchmarks.md. This takes about
-      25 minutes; names, scenarios, rounds and shorter runs limit it. With --rounds 0 it only writes the page again.
+      40 minutes; names, scenarios, rounds and shorter runs limit it. With --rounds 0 it only writes the page again.
 
 Examples:
   cargo xtask test -- fence                                      the tests with `fence` in their name
