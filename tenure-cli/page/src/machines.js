@@ -33,7 +33,7 @@ function state(machine) {
   const badges = [
     badge(machine.state, isGone && machine.ephemeral ? "muted" : STATE_TONES[machine.state]),
     machine.ephemeral && badge("ephemeral"),
-    machine.crontab_differs && badge("crontab differs", "warn"),
+    machine.crontab_differs && badge(machine.crontabs_disagree ? "crontabs disagree" : "crontab differs", "warn"),
   ];
   return [element("div.badges", badges), isGone && element("div.muted", ["last seen ", relative(machine.last_heartbeat, machine.read_at)])];
 }

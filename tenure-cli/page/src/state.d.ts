@@ -114,6 +114,8 @@ export interface Machine {
   running_count: number;
   crontab_digest: string;
   crontab_differs: boolean;
+  /** Whether it only differs in a tie, so it may be the right one. */
+  crontabs_disagree: boolean;
   read_at: string;
 }
 

@@ -37,14 +37,15 @@ test("machines in trouble stand out, and their texts stay text", async () => {
     const rows = [
       { ...real, host: MARKUP, tags: [MARKUP], state: "down" },
       { ...real, host: "web2", crontab_differs: true, running: ["report"], running_count: 3 },
+      { ...real, host: "web3", crontab_differs: true, crontabs_disagree: true },
     ];
     json.picture.machines = { total: rows.length, rows, error: null };
     json.picture.troubled_machines = rows.length;
     await route.fulfill({ json });
   });
   await page.getByRole("searchbox").fill("");
-  await page.getByRole("link", { name: /^2\s*Machines in trouble$/ }).waitFor();
-  for (const text of ["last seen", "crontab differs", "and 2 more"]) await machines.getByText(text).waitFor();
+  await page.getByRole("link", { name: /^3\s*Machines in trouble$/ }).waitFor();
+  for (const text of ["last seen", "crontab differs", "crontabs disagree", "and 2 more"]) await machines.getByText(text).waitFor();
   assert.equal(await machines.getByText(MARKUP, { exact: true }).count(), 2);
   assert.equal(await machines.locator("img").count(), 0);
   await screenshot("machines");

@@ -73,33 +73,57 @@ fn a_killed_daemon_is_shown_as_down() {
     assert!(table.contains("down, last seen 1h"), "{table}");
 }
 
-#[test]
-fn a_crontab_that_differs_from_its_peers_is_pointed_out() {
-    let unshare = ["unshare", "--uts", "--map-root-user"];
-    let probe = Command::new(unshare[0]).args(&unshare[1..]).args(["hostname", "web"]).output();
-    if !probe.is_ok_and(|output| output.status.success()) {
+/// Whether a process can have its own host name here. If not, says that the test was left out.
+pub(crate) fn can_name_hosts() -> bool {
+    let probe = through(&on_host("web"), &Command::new("true")).output();
+    let can_name = probe.is_ok_and(|output| output.status.success());
+    if !can_name {
         // The output of a successful test is not shown, so this goes to the terminal.
         let _ = writeln!(stderr(), "NOT TESTED, because a process can't have its own host name here");
+    }
+    can_name
+}
+
+fn on_host(host: &str) -> [&str; 7] {
+    ["unshare", "--uts", "--map-root-user", "sh", "-c", r#"hostname "$0" && exec "$@""#, host]
+}
+
+/// Like [`start_daemon`], under that host name.
+pub(crate) fn start_host(store: &Store, host: &str, app: &str, command: &str) -> Running {
+    std::fs::create_dir(store.path(host)).unwrap();
+    let file = store.path(host).join("tab");
+    std::fs::write(&file, format!("@yearly {command}\n")).unwrap();
+    let cron = store.tenure(&["cron", "--app", app, file.to_str().unwrap()]);
+    let daemon = Running::start(through(&on_host(host), &cron).stderr(Stdio::null()));
+    eventually("the daemon is listed", || machines(store).iter().any(|machine| machine["host"] == host));
+    daemon
+}
+
+fn column(store: &Store, field: &str) -> Value {
+    machines(store).iter().map(|machine| machine[field].clone()).collect()
+}
+
+#[test]
+fn a_crontab_that_differs_from_its_peers_is_pointed_out_but_a_tie_blames_nobody() {
+    if !can_name_hosts() {
         return;
     }
-
     let store = Store::sqlite();
-    let hosts = [("web1", "shop", "true"), ("web2", "shop", "true"), ("web3", "shop", "date"), ("web4", "wiki", "id")];
-    let _daemons = hosts.map(|(host, app, command)| {
-        std::fs::create_dir(store.path(host)).unwrap();
-        let file = store.path(host).join("tab");
-        std::fs::write(&file, format!("@yearly {command}\n")).unwrap();
-        let on_host = [&unshare[..], &["sh", "-c", r#"hostname "$0" && exec "$@""#, host]].concat();
-        let cron = store.tenure(&["cron", "--app", app, file.to_str().unwrap()]);
-        let daemon = Running::start(through(&on_host, &cron).stderr(Stdio::null()));
-        eventually("the daemon is listed", || machines(&store).iter().any(|machine| machine["host"] == host));
-        daemon
-    });
+    let hosts = [("web1", "shop", "true"), ("web2", "shop", "date"), ("web4", "wiki", "id")];
+    let _daemons = hosts.map(|(host, app, command)| start_host(&store, host, app, command));
 
-    let differs: Vec<Value> = machines(&store).iter().map(|machine| machine["crontab_differs"].clone()).collect();
-    assert_eq!(differs, [false, false, true, false]);
+    assert_eq!(column(&store, "crontab_differs"), json!([true, true, false]));
+    assert_eq!(column(&store, "crontabs_disagree"), json!([true, true, false]));
+    let output = store.output(&["machines"]);
+    let table = text(&output.stdout);
+    assert!(table.matches("DISAGREE").count() == 2 && !table.contains("DIFFERS"), "{table}");
+    assert!(text(&output.stderr).contains("any of them may be the right one"), "{output:?}");
+
+    let _third = start_host(&store, "web3", "shop", "true");
+    assert_eq!(column(&store, "crontab_differs"), json!([false, true, false, false]));
+    assert_eq!(column(&store, "crontabs_disagree"), json!([false, false, false, false]));
     let table = text(&store.output(&["machines"]).stdout);
-    assert!(table.lines().all(|line| line.contains("DIFFERS") == line.starts_with("web3")), "{table}");
+    assert!(table.lines().all(|line| line.contains("DIFFERS") == line.starts_with("web2")), "{table}");
 }
 
 /// A Redis with one job, whose user may read everything but the roster.

@@ -12,7 +12,7 @@ use crate::shared::exit::Result;
 use crate::shared::help::help;
 use crate::shared::output::{Output, count, table};
 use crate::shared::store::{StoreChoice, open_without_creating};
-use crate::shared::view::machine::{Machine, MachineJson};
+use crate::shared::view::machine::{Crontab, Machine, MachineJson};
 use crate::shared::{clock, duration};
 
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,16 +59,23 @@ async fn list(client: &Client, out: Output) -> Result<()> {
     let json: Vec<_> = machines.iter().map(MachineJson::from).collect();
     out.print_json_or_text(&json, &table(&header, &rows))?;
 
-    if machines.iter().any(|machine| machine.crontab_differs) {
+    if machines.iter().any(|machine| machine.crontab == Crontab::Outnumbered) {
         out.say(
             "a crontab differs from the others of its application. Deploy the same file everywhere, and check the \
              daemon's log for a failed reload",
         );
     }
+    if machines.iter().any(|machine| machine.crontab == Crontab::Tied) {
+        out.say(
+            "the machines of an application disagree about its crontab, and no version is the most common, so any of \
+             them may be the right one. Deploy the same file everywhere, and check the daemons' logs for a failed \
+             reload",
+        );
+    }
     Ok(())
 }
 
-fn row(Machine { info, crontab_differs }: &Machine) -> Vec<String> {
+fn row(Machine { info, crontab }: &Machine) -> Vec<String> {
     let mut state = info.state.as_str().to_owned();
     if info.ephemeral {
         state += " (ephemeral)";
@@ -76,7 +83,11 @@ fn row(Machine { info, crontab_differs }: &Machine) -> Vec<String> {
     if !info.state.is_running() {
         state += &format!(", last seen {}", ago(info, info.last_heartbeat));
     }
-    let differs = if *crontab_differs { ", DIFFERS" } else { "" };
+    let mark = match crontab {
+        Crontab::Usual => "",
+        Crontab::Outnumbered => ", DIFFERS",
+        Crontab::Tied => ", DISAGREE",
+    };
 
     let cells = [
         info.host.clone(),
@@ -85,7 +96,7 @@ fn row(Machine { info, crontab_differs }: &Machine) -> Vec<String> {
         info.version.clone(),
         state,
         ago(info, info.started),
-        format!("{} {}{differs}", info.file, info.crontab_digest),
+        format!("{} {}{mark}", info.file, info.crontab_digest),
         running_jobs(info),
     ];
     cells.into_iter().map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }).collect()

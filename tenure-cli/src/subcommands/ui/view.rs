@@ -21,7 +21,7 @@ use crate::shared::output::truncate_if_long;
 use crate::shared::reader::is_troubled;
 use crate::shared::view::job::{GapJson, JobJson, RunJson, latest_slot};
 use crate::shared::view::lock::{describe_holder, kind_text};
-use crate::shared::view::machine::{Machine, MachineJson};
+use crate::shared::view::machine::{Crontab, Machine, MachineJson};
 
 pub(super) const MAX_ROWS: usize = 1_000;
 /// The maximum number of holders, and of waiters, per overview row.
@@ -171,11 +171,15 @@ fn state_words(job: &JobInfo) -> Vec<&'static str> {
 }
 
 /// A machine's searchable text, in addition to its host name.
-fn machine_words(Machine { info, crontab_differs }: &Machine) -> Vec<&str> {
+fn machine_words(Machine { info, crontab }: &Machine) -> Vec<&str> {
     let mut words = vec![info.state.as_str(), &info.file, &info.version];
     words.extend(info.app.as_deref());
     words.extend(info.tags.iter().chain(&info.running).map(String::as_str));
-    words.extend(crontab_differs.then_some("differs"));
+    words.extend(match crontab {
+        Crontab::Usual => None,
+        Crontab::Outnumbered => Some("crontab differs"),
+        Crontab::Tied => Some("crontabs disagree"),
+    });
     words.extend(info.ephemeral.then_some("ephemeral"));
     words
 }
