@@ -5,7 +5,10 @@ use std::process::{Command, Stdio};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use testkit::Clock;
+use tenure::block_on;
+use tenure::job::MachineState;
+use tenure::job::internals::{Description, Member};
+use testkit::{Clock, Link, patient};
 
 use crate::support::{Running, Store, code, eventually, text, through};
 
@@ -124,6 +127,30 @@ fn a_crontab_that_differs_from_its_peers_is_pointed_out_but_a_tie_blames_nobody(
     assert_eq!(column(&store, "crontabs_disagree"), json!([false, false, false, false]));
     let table = text(&store.output(&["machines"]).stdout);
     assert!(table.lines().all(|line| line.contains("DIFFERS") == line.starts_with("web2")), "{table}");
+}
+
+#[test]
+fn a_daemon_does_not_report_a_run_that_has_not_got_the_lock() {
+    let store = Store::redis();
+    let link = Link::to_redis(store.redis.as_ref().unwrap().port());
+    let far = Store::at(patient(&link.redis_url()));
+    let mut daemon = start_daemon(&far, "shop", "CRON_TZ=UTC\n# tenure: report\n@every 366d true\n", &["--grace=1h"]);
+    eventually("its job is stored", || text(&store.output(&["jobs"]).stdout).contains("report"));
+
+    // The run needs a connection of its own, so it never reaches the store.
+    link.hang_new();
+    assert_eq!(store.code(&["jobs", "retry", "report"]), 0);
+    let children = format!("/proc/{0}/task/{0}/children", daemon.child().id());
+    eventually("the run has started", || !std::fs::read_to_string(&children).unwrap().is_empty());
+
+    // The new state proves that the daemon has written its entry since.
+    daemon.signal(Signal::TERM);
+    let client = block_on(tenure::open(&store.url)).unwrap();
+    let entry = || block_on(client.machines()).unwrap().remove(0);
+    eventually("the daemon is stopping", || entry().state == MachineState::Stopping);
+    assert_eq!(entry().running_count, 0);
+    daemon.signal(Signal::INT);
+    assert_eq!(daemon.code(), 0);
 }
 
 /// A Redis with one job, whose user may read everything but the roster.

@@ -69,7 +69,7 @@ impl<'a> Listing<'a> {
     }
 
     async fn follow_runs(&self) -> ! {
-        let mut running = self.runner.running.subscribe();
+        let mut running = self.runner.attempting.subscribe();
         loop {
             let names = running.borrow_and_update().iter().cloned().collect();
             self.description.send_modify(|description| description.running = names);

@@ -50,7 +50,9 @@ pub(super) struct Runner<'a> {
     pub(super) alerts: Alerts<'a>,
     parallel_limit: ParallelLimit<'a>,
     /// The names of the jobs that have a run on this machine.
-    pub(super) running: watch::Sender<BTreeSet<String>>,
+    running: watch::Sender<BTreeSet<String>>,
+    /// Those whose run has started an attempt. Every machine starts a run for a due slot, but only one gets that far.
+    pub(super) attempting: watch::Sender<BTreeSet<String>>,
     /// Every run forwards each new value to its command.
     signals: watch::Sender<Option<Signal>>,
     outage: Outage<'a>,
@@ -67,6 +69,7 @@ impl<'a> Runner<'a> {
             alerts: Alerts::new(store, log),
             parallel_limit: ParallelLimit::new(log, parallel),
             running: watch::Sender::default(),
+            attempting: watch::Sender::default(),
             signals: watch::Sender::new(None),
             outage: Outage::new(log),
             lookout_turn: Mutex::new(()),
@@ -380,7 +383,11 @@ impl<'a> Runner<'a> {
     async fn run_attempt(&self, order: Order, _permit: SemaphorePermit<'_>) -> Outcome {
         let name = &order.job.name;
         self.running.send_if_modified(|running| running.insert(name.clone()));
-        let ended = process::run(&order, self.store, self.log, self.signals.subscribe()).await;
+        let on_attempt = || {
+            self.attempting.send_if_modified(|attempting| attempting.insert(name.clone()));
+        };
+        let ended = process::run(&order, self.store, self.log, self.signals.subscribe(), on_attempt).await;
+        self.attempting.send_if_modified(|attempting| attempting.remove(name));
         self.running.send_if_modified(|running| running.remove(name));
 
         let Ended { status, began, error } = match ended {
