@@ -153,6 +153,23 @@ fn a_daemon_does_not_report_a_run_that_has_not_got_the_lock() {
     assert_eq!(daemon.code(), 0);
 }
 
+#[test]
+fn a_job_is_only_listed_on_the_machine_that_holds_its_lock() {
+    let store = Store::sqlite();
+    let _holder = store.hold(&["report"]);
+    let holding_host = store.show("report")["holders"][0]["host"].as_str().unwrap().to_owned();
+
+    let client = block_on(tenure::open(&store.url)).unwrap();
+    for (app, host) in [("a", holding_host), ("b", "crashed".to_owned())] {
+        let running = vec!["ended".to_owned(), "report".to_owned()];
+        let description = Description { host, app: Some(app.to_owned()), running, ..Description::default() };
+        block_on(Member::new(&client, |_pid| false).round(&description, drop)).unwrap();
+    }
+
+    assert_eq!(column(&store, "running"), json!([["report"], []]));
+    assert_eq!(column(&store, "running_count"), json!([1, 0]));
+}
+
 /// A Redis with one job, whose user may read everything but the roster.
 pub(crate) fn store_with_forbidden_roster() -> Store {
     let mut store = Store::redis();

@@ -4,8 +4,10 @@ use std::cmp::Ordering;
 use std::collections::HashMap;
 
 use serde::Serialize;
+use tenure::Client;
 use tenure::job::{MachineInfo, MachineState};
 
+use super::running::remove_ended_runs;
 use crate::shared::clock::timestamp;
 
 pub(crate) struct Machine {
@@ -24,10 +26,13 @@ pub(crate) enum Crontab {
 }
 
 impl Machine {
-    /// Compares the machines' crontabs, and keeps their order.
-    pub(crate) fn compare(all: Vec<MachineInfo>) -> Vec<Self> {
+    /// Reads the machines, in the order of [`Client::machines`].
+    pub(crate) async fn list(client: &Client) -> tenure::Result<Vec<Self>> {
+        let mut all = client.machines().await?;
+        remove_ended_runs(client, &mut all).await;
+
         let crontabs: Vec<Crontab> = all.iter().map(|machine| Crontab::of(machine, &all)).collect();
-        all.into_iter().zip(crontabs).map(|(info, crontab)| Self { info, crontab }).collect()
+        Ok(all.into_iter().zip(crontabs).map(|(info, crontab)| Self { info, crontab }).collect())
     }
 
     /// An ephemeral machine is expected to disappear.

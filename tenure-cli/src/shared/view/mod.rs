@@ -3,3 +3,4 @@
 pub(crate) mod job;
 pub(crate) mod lock;
 pub(crate) mod machine;
+mod running;

@@ -48,7 +48,7 @@ pub(crate) async fn machines(store: &StoreChoice, options: &Machines, out: Outpu
 }
 
 async fn list(client: &Client, out: Output) -> Result<()> {
-    let machines = Machine::compare(client.machines().await?);
+    let machines = Machine::list(client).await?;
     if machines.is_empty() && !out.json {
         out.say("no `tenure cron` is listed in this store. Daemons of tenure 0.1 don't list themselves");
         return Ok(());
