@@ -232,6 +232,24 @@ fn kill_reaches_all_processes_of_a_job_and_is_recorded() {
 }
 
 #[test]
+fn a_run_that_fails_after_its_daemon_was_killed_says_so() {
+    let store = Store::sqlite();
+    let command = format!("echo started; {WAIT}; while echo more; do sleep 0.05; done; exit 1");
+    let mut daemon = yearly(&store, "", &[("x", &command), ("y --keep-output", &command)]);
+    daemon.wait_for("x: started");
+    daemon.wait_for("y: started");
+    daemon.signal(Signal::KILL);
+    daemon.code();
+    fs::write(store.path("end"), "").unwrap();
+
+    for name in ["x", "y"] {
+        let history = || text(&store.output(&["jobs", "history", name]).stdout);
+        eventually("the run has failed", || history().contains("failed"));
+        assert!(history().contains("; tenure cron had died, so the command could no longer write"), "{}", history());
+    }
+}
+
+#[test]
 fn a_run_that_outlives_its_daemon_does_not_blame_it_for_a_later_term() {
     // Process 1 adopts the run and ends it, as systemd does after the daemon was killed.
     let script = r#"
