@@ -5,7 +5,7 @@ import { changes, clearOutcome, showEndOfStop } from "./changes.js";
 import { byId, update } from "./dom.js";
 import { follow, keepingPlace } from "./log.js";
 import { duration } from "./parts.js";
-import { ask } from "./server.js";
+import { ask, offerToken } from "./server.js";
 import { details, overview } from "./views.js";
 
 const POLL_MS = 1000;
@@ -83,8 +83,8 @@ function navigate() {
   const query = route();
   const token = query.get("token");
   if (token) {
+    offerToken(token);
     // A link that the user copies must not have the token.
-    localStorage.setItem("token", token);
     query.delete("token");
     history.replaceState(null, "", `#${query}`);
   }
@@ -125,7 +125,7 @@ search.addEventListener("input", () => {
 
 byId("login").addEventListener("submit", async (event) => {
   event.preventDefault();
-  localStorage.setItem("token", tokenInput.value.trim());
+  offerToken(tokenInput.value.trim());
   update(byId("token-fault"), "");
   const answer = await ask("GET", "api/state?rows=0").catch((error) => error);
   const isRefused = answer instanceof Error && answer.cause === 401;

@@ -48,6 +48,19 @@ test("a new tab doesn't ask for the token again, and no cookie holds it", async 
   await tab.close();
 });
 
+test("an outdated link signs out neither its own tab nor the others", async () => {
+  const tab = await profile.newPage();
+  try {
+    await tab.goto(`${address}#token=outdated`);
+    await tab.getByText(/No locks have holders|The token is missing or wrong/).waitFor();
+    assert.ok(await tab.getByLabel("Token").isHidden());
+  } finally {
+    await tab.close();
+  }
+  await page.reload();
+  await page.getByText("No locks have holders").waitFor();
+});
+
 test("a leader is shown with its address", () => section("Leaders").getByText("web1:80").waitFor());
 
 test("a failed job comes first, with its exit code", async () => {
