@@ -96,7 +96,7 @@ function confirmChange(action, question, parameters) {
 byId("main").addEventListener("click", ({ target, detail: clicks }) => {
   // The second click of a double click may hit another button, such as the Pause that has replaced Resume.
   if (!(target instanceof HTMLButtonElement) || clicks > 1) return;
-  const { action, name = "", handle = "", fence = "", slot = "", who } = target.dataset;
+  const { action, name = "", handle = "", fence = "", slot = "", since = "", who } = target.dataset;
   if (action === "break") {
     // The handle names the holder of this moment. If the lock passes on while the dialog is open, the server breaks nothing.
     confirmChange(action, `This takes the lock “${name}” away from ${who}.`, { lock: name, handle });
@@ -111,7 +111,7 @@ byId("main").addEventListener("click", ({ target, detail: clicks }) => {
   } else if (action === "pause") {
     confirmChange(action, `No machine will start “${name}” while it is paused. A run in progress will continue.`, { job: name });
   } else if (action === "resume") {
-    change(action, { job: name });
+    change(action, { job: name, since });
   }
 });
 

@@ -125,7 +125,7 @@ function describeSlot(slot, { last_run: run, read_at }) {
  * @param {boolean} isBusy
  */
 function actions({ name, paused, fence, last_run: run }, slot, isBusy) {
-  const data = { "data-name": name, "data-fence": fence ?? "", "data-slot": slot };
+  const data = { "data-name": name, "data-fence": fence ?? "", "data-slot": slot, "data-since": paused?.since ?? "" };
   /** @param {string} label @param {string} action @param {string | false} refusal */
   const button = (label, action, refusal = false) =>
     element("button", label, { "data-action": action, ...data, ...(refusal && { disabled: "", title: refusal }) });

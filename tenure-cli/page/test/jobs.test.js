@@ -97,6 +97,16 @@ test("a double click resumes a job once, however late its second click is", asyn
   assert.ok(await page.getByRole("dialog").isHidden());
 });
 
+test("a pause that was made while the dialog was open stays", async () => {
+  await button("Pause…").click();
+  jobs("pause", "report", "--reason=schema migration");
+  await page.getByLabel("Reason").fill("mine");
+  await button("Pause the job").click();
+  assert.match(await banner.getByText(/paused/i).innerText(), /has been paused in the meantime/);
+  await section("Job").getByText("schema migration").waitFor();
+  jobs("resume", "report");
+});
+
 test("a failed attempt says when the next one is due", async () => {
   await startJob("flaky", "exit 3", "--attempts=3", "--attempt-delay=10m");
   await openJob("flaky");

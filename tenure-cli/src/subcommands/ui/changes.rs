@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use serde_json::json;
-use tenure::job::internals::{Requested, break_with_cause, request_stop};
+use tenure::job::internals::{Requested, break_with_cause, pause_all, request_stop};
 use tenure::job::{Job, RunResult, Stopped};
-use tenure::{Client, ErrorKind, Fence, Holder};
+use tenure::{Client, ErrorKind, Fence, Holder, Key};
 
 use super::stops::{Answer, Stops, Waited};
 use crate::shared::output::Output;
@@ -37,7 +37,10 @@ pub(super) enum Change {
         reason: String,
         length: Option<Duration>,
     },
-    Resume,
+    /// `shown_since` is the start of the pause that the user saw, so a click can't end one that has replaced it.
+    Resume {
+        shown_since: String,
+    },
 }
 
 /// The result of a change, with a message for the page's user.
@@ -108,21 +111,8 @@ impl Change {
             Self::Stop { shown_fence, can_break } => {
                 stop(with_our_purpose(client)?, name, *shown_fence, *can_break, stops).await
             }
-            Self::Pause { reason, length } => {
-                client.job(name).pause(reason, *length).await?;
-                let end = match length {
-                    Some(length) => format!("for {}", duration::text(*length)),
-                    None => "until it is resumed".to_owned(),
-                };
-                Ok(Applied::Done(format!("Paused “{name}” {end}.")))
-            }
-            Self::Resume => {
-                let was_paused = client.job(name).resume().await?;
-                if !was_paused {
-                    return Ok(Applied::Needless(format!("“{name}” is already resumed.")));
-                }
-                Ok(Applied::Done(format!("Resumed “{name}”.")))
-            }
+            Self::Pause { reason, length } => pause(client, name, reason, *length).await,
+            Self::Resume { shown_since } => resume(&client.job(name), name, shown_since).await,
         }
     }
 
@@ -138,7 +128,7 @@ impl Change {
             Self::Pause { reason, .. } => {
                 (json!({ "event": "paused", "reason": reason }), format!("paused {name}: {reason}"))
             }
-            Self::Resume => (json!({ "event": "resumed" }), format!("resumed {name}")),
+            Self::Resume { .. } => (json!({ "event": "resumed" }), format!("resumed {name}")),
         };
 
         event["name"] = json!(name);
@@ -229,4 +219,38 @@ async fn retry(job: &Job, name: &str, shown_fence: Option<Fence>) -> tenure::Res
     Ok(Applied::Done(format!(
         "Allowed “{name}” one more attempt{when}. If one was planned, this only skips its delay."
     )))
+}
+
+/// The page only offers to pause a job that it shows as not paused, so an active pause is someone else's.
+async fn pause(client: &Client, name: &str, reason: &str, length: Option<Duration>) -> tenure::Result<Applied> {
+    // Unlike `Job::pause`, this keeps an active pause.
+    let mut results = pause_all(client, &[Key::new(name)?], reason, length).await?;
+    let is_stored = results.remove(0)?;
+    if !is_stored {
+        return Ok(Applied::Conflict(format!(
+            "Nothing was changed: “{name}” has been paused in the meantime. To replace that pause, resume the job \
+             first."
+        )));
+    }
+
+    let end = match length {
+        Some(length) => format!("for {}", duration::text(length)),
+        None => "until it is resumed".to_owned(),
+    };
+    Ok(Applied::Done(format!("Paused “{name}” {end}.")))
+}
+
+async fn resume(job: &Job, name: &str, shown_since: &str) -> tenure::Result<Applied> {
+    let pause = job.info().await?.and_then(|info| info.paused);
+    if pause.is_some_and(|pause| clock::timestamp(pause.since) != shown_since) {
+        return Ok(Applied::Conflict(format!(
+            "Nothing was changed: “{name}” has been paused again since the page showed it. Check the new reason first."
+        )));
+    }
+
+    let was_paused = job.resume().await?;
+    if !was_paused {
+        return Ok(Applied::Needless(format!("“{name}” is already resumed.")));
+    }
+    Ok(Applied::Done(format!("Resumed “{name}”.")))
 }

@@ -167,7 +167,8 @@ impl Routes<'_> {
 
         let client = self.board.borrow().client.clone().ok_or(DOWN)?;
         let (status, text) = change.make(&client, &name, &self.stops, self.out).await;
-        if status.is_success() {
+        // After a conflict, the page is out of date too.
+        if status.is_success() || status == StatusCode::CONFLICT {
             self.changed.notify_one();
         }
         Ok(message(status, &text))
@@ -212,7 +213,7 @@ impl Routes<'_> {
                 Change::Pause { reason, length: pause_duration(request)? }
             }
             // Only "/api/resume" is left.
-            _ => Change::Resume,
+            _ => Change::Resume { shown_since: parameter(request, "since") },
         };
         Ok((name, change))
     }

@@ -96,6 +96,11 @@ impl Ui {
         self.picture(&format!("lock={name}"))["jobs"]["rows"][0].take()
     }
 
+    fn resume_request(&self, name: &str) -> String {
+        let job = self.job(name);
+        format!("POST /api/resume?job={name}&since={}", job["paused"]["since"].as_str().expect("it is paused"))
+    }
+
     /// The request that breaks one holder of the lock `x`.
     fn break_request(&self, holder: usize) -> String {
         let handle = &self.picture("lock=x")["locks"]["rows"][0]["holders"]["rows"][holder]["handle"];
@@ -256,11 +261,31 @@ fn jobs_change_only_with_the_flag_and_the_token_and_by_a_post_of_the_page() {
     eventually("it is paused", || ui.job("x")["paused"]["reason"] == "new disk");
     assert!(ui.job("x")["paused"]["until"].is_string());
     assert_eq!(ui.call("POST /api/trigger?job=x").0, 400);
+    let resume = ui.resume_request("x");
     for expected in ["Resumed “x”", "“x” is already resumed"] {
-        let (status, said) = ui.call("POST /api/resume?job=x");
+        let (status, said) = ui.call(&resume);
         assert!(status == 200 && said.contains(expected), "{said}");
     }
     eventually("it is resumed", || ui.job("x")["paused"].is_null());
+}
+
+#[test]
+fn the_page_neither_replaces_nor_ends_a_pause_that_it_has_not_shown() {
+    let store = Store::sqlite();
+    assert_eq!(run_job(&store, "x", "true"), 0);
+    let ui = Ui::start(&store, &[ONCE, "--allow-job-changes"]);
+    assert!(ui.job("x")["paused"].is_null());
+
+    assert_eq!(store.code(&["jobs", "pause", "x", "--reason=migration"]), 0);
+    assert_eq!(ui.call("POST /api/pause?job=x&reason=mine&for=1h").0, 409);
+    eventually("the page shows the other pause", || ui.job("x")["paused"]["reason"] == "migration");
+    assert!(ui.job("x")["paused"]["until"].is_null());
+
+    let resume = ui.resume_request("x");
+    assert_eq!(store.code(&["jobs", "pause", "x", "--reason=wrong totals"]), 0);
+    assert_eq!(ui.call(&resume).0, 409);
+    eventually("the page shows the new pause", || ui.job("x")["paused"]["reason"] == "wrong totals");
+    assert_eq!(ui.call(&ui.resume_request("x")).0, 200);
 }
 
 #[test]
