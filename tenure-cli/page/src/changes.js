@@ -1,10 +1,12 @@
 // The buttons that change a lock or a job: their dialogs, their requests, and the banner with the outcome.
 
 /** @import { Picture, State } from "./state.js" */
-import { byId, update } from "./dom.js";
+import { byId, element, update } from "./dom.js";
 import { ask } from "./server.js";
 
 const REASON_MAX = 200;
+/** A success is only shown briefly, because the job may change again. A failure stays until it is dismissed. */
+const SUCCESS_SHOWN_MS = 10_000;
 /** The changes that take a while. @type {Record<string, string>} */
 const WAITING_FOR = { trigger: "Waiting for a machine to start the run…", stop: "Asking the run to stop…" };
 
@@ -15,11 +17,12 @@ const banner = byId("outcome");
 export const changes = new EventTarget();
 /** The change that the banner is about. A stop has the `pendingFence` of its run until we know how it has ended. */
 let latest = { pendingFence: "" };
+let bannerTimer = 0;
 
 /** Also drops the outcome of a change that is still in flight, which would appear on the wrong page. */
 export function clearOutcome() {
   latest = { pendingFence: "" };
-  showOutcome("");
+  update(banner, null);
 }
 
 /** @param {State["stop"]} stop @param {Picture} picture */
@@ -28,8 +31,8 @@ export function showEndOfStop(stop, picture) {
   // The request stays in effect after the server has given up waiting, so the run may still end.
   const lateEnd = stop.has_given_up ? describeLateEnd(stop.fence, picture) : null;
   if (lateEnd || !stop.has_given_up) latest.pendingFence = "";
-  if (lateEnd) showOutcome(lateEnd);
-  else showOutcome(stop.message, !stop.is_stopped);
+  if (lateEnd) showOutcome(lateEnd, "success");
+  else showOutcome(stop.message, stop.is_stopped ? "success" : "failure");
 }
 
 /**
@@ -46,10 +49,12 @@ function describeLateEnd(fence, { jobs, locks }) {
   return `The run no longer holds the lock. It is recorded as ${run.result}${run.cause ? `: ${run.cause}` : ""}.`;
 }
 
-/** @param {string} message */
-function showOutcome(message, isBad = false) {
-  banner.classList.toggle("bad", isBad);
-  update(banner, message);
+/** @param {string} message @param {"pending" | "success" | "failure"} kind */
+function showOutcome(message, kind) {
+  banner.classList.toggle("bad", kind === "failure");
+  update(banner, [element("span", message), kind !== "pending" && element("button", "Dismiss")]);
+  clearTimeout(bannerTimer);
+  if (kind === "success") bannerTimer = window.setTimeout(clearOutcome, SUCCESS_SHOWN_MS);
 }
 
 /**
@@ -60,18 +65,17 @@ function showOutcome(message, isBad = false) {
 async function change(action, parameters) {
   const ours = { pendingFence: "" };
   latest = ours;
-  showOutcome(WAITING_FOR[action] ?? "Applying the change…");
+  showOutcome(WAITING_FOR[action] ?? "Applying the change…", "pending");
   const answer = await ask("POST", `api/${action}?${new URLSearchParams(parameters)}`).catch((/** @type {Error} */ error) => error);
   changes.dispatchEvent(new Event("change"));
   if (latest !== ours) return;
 
   if (answer instanceof Error) {
-    showOutcome(answer.message, true);
+    showOutcome(answer.message, "failure");
   } else {
-    showOutcome(answer.text);
+    showOutcome(answer.text, answer.isPending ? "pending" : "success");
     if (answer.isPending) ours.pendingFence = parameters.fence;
   }
-  banner.scrollIntoView({ block: "nearest" });
 }
 
 /**
@@ -113,6 +117,10 @@ byId("main").addEventListener("click", ({ target, detail: clicks }) => {
   } else if (action === "resume") {
     change(action, { job: name, since });
   }
+});
+
+banner.addEventListener("click", ({ target }) => {
+  if (target instanceof HTMLButtonElement) clearOutcome();
 });
 
 /** @param {string} fault Why the dialog does not accept the reason; empty if it does. */

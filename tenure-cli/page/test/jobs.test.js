@@ -5,7 +5,7 @@ import { execFileSync } from "node:child_process";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { test } from "node:test";
-import { TENURE, button, faults, page, runJob, screenshot, section, server, start, startJob } from "./support.js";
+import { TENURE, button, faults, openWithClock, page, runJob, screenshot, section, server, start, startJob } from "./support.js";
 
 /** @param {string} route */
 const open = (route) => page.goto(`${server.event.url}&${route}`);
@@ -169,6 +169,40 @@ test("a job's page opens with the newest line on the screen", async () => {
     assert.ok(bottom <= height, `${bottom} of ${height}`);
     await screenshot(`newest-line-${width}`);
   }
+});
+
+test("the outcome of a change doesn't move the output", async () => {
+  await page.getByText("line 200").waitFor();
+  const top = async () => (await section("Job").boundingBox())?.y;
+  const before = await top();
+  await button("Pause…").click();
+  await page.getByLabel("Reason").fill("repairs");
+  await button("Pause the job").click();
+  await banner.getByText("Paused “counter”").waitFor();
+  assert.equal(await top(), before);
+  await section("Job").getByText("repairs").waitFor();
+  const bottom = await page.getByText("line 200").evaluate((line) => line.getBoundingClientRect().bottom);
+  assert.ok(bottom <= 800, String(bottom));
+  await screenshot("outcome");
+});
+
+test("a success clears itself, and a failure stays until it is dismissed", async () => {
+  const tab = await openWithClock("lock=counter");
+  const outcome = tab.getByRole("status");
+  await tab.getByRole("button", { name: "Resume" }).click();
+  await outcome.getByText("Resumed “counter”").waitFor();
+  await tab.clock.fastForward("01:00");
+  assert.ok(await outcome.isHidden());
+
+  await tab.getByRole("button", { name: "Pause…" }).click();
+  jobs("pause", "counter", "--reason=theirs");
+  await tab.getByLabel("Reason").fill("mine");
+  await tab.getByRole("button", { name: "Pause the job" }).click();
+  await outcome.getByText("Nothing was changed").waitFor();
+  await tab.clock.fastForward("01:00");
+  await outcome.getByRole("button", { name: "Dismiss" }).click();
+  assert.ok(await outcome.isHidden());
+  await tab.close();
 });
 
 test("the page had no error", () => assert.deepEqual(faults, []));

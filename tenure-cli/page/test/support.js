@@ -73,6 +73,19 @@ page.on("pageerror", (error) => faults.push(error.message));
 page.on("console", (line) => line.type() === "error" && !line.text().startsWith("Failed to load") && faults.push(line.text()));
 page.on("request", (sent) => sent.url().startsWith(address) || faults.push(sent.url()));
 
+/**
+ * Opens that route in a browser profile of its own, whose clock the test can advance.
+ * @param {string} route
+ */
+export async function openWithClock(route) {
+  const tab = await browser.newPage();
+  tab.setDefaultTimeout(60_000);
+  tab.on("pageerror", (error) => faults.push(error.message));
+  await tab.clock.install();
+  await tab.goto(`${server.event.url}&${route}`);
+  return tab;
+}
+
 /** @param {string} name */
 export const section = (name) => page.getByRole("region", { name, exact: true });
 /** @param {string} name */
