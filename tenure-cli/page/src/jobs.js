@@ -8,8 +8,6 @@ import { TONES, badge, duration, link, localTime, relative, section, table } fro
 
 /** A strip has room for this many runs, so that the bars of all jobs line up. */
 const PLACES = 20;
-/** A slot is late if no machine has begun it after this time. */
-const LATE_MS = 5000;
 
 /** @type {Columns<Job>} */
 const STATE_COLUMNS = {
@@ -99,10 +97,9 @@ function origin({ source }) {
 }
 
 /** @param {Job} job */
-function nextSlot({ next_slot, paused, overdue, blocked, read_at }) {
+function nextSlot({ next_slot, paused, overdue, late, read_at }) {
   if (!next_slot || paused) return null;
-  const isLate = (overdue && !blocked) || Date.parse(read_at) - Date.parse(next_slot) > LATE_MS;
-  return [relative(next_slot, read_at), " ", isLate && badge("late", overdue ? "bad" : "warn")];
+  return [relative(next_slot, read_at), " ", late && badge("late", overdue ? "bad" : "warn")];
 }
 
 /**

@@ -76,6 +76,8 @@ export interface Job {
   last_run: Run | null;
   last_success: string | null;
   next_slot: string | null;
+  /** When the next attempt at the latest slot is due. */
+  next_attempt: string | null;
   failed: boolean;
   overdue: boolean;
   /** Whether the running attempt is over its `warn_after_ms`. */
@@ -91,8 +93,8 @@ export interface Job {
   source: { file: string; line: number; command: string } | null;
   /** The fence of the last run. */
   fence: string | null;
-  /** When the next attempt at the latest slot is due. */
-  next_attempt: string | null;
+  /** Whether a machine should have started the next slot by now. */
+  late: boolean;
   /** The oldest run is first. */
   strip: Bar[];
   last_failure: Run | null;

@@ -48,9 +48,16 @@ test("a job that is overdue because of its own run says so", async () => {
   await section("Job").getByText("is waiting for the attempt that is still running").waitFor();
 });
 
-test("the search finds jobs by their state", async () => {
+test("the search finds jobs by their state and their schedule", async () => {
   assert.equal(await runJob("report", "exit 3"), 3);
-  const found = { failed: ["report"], overdue: ["endless"], slow: ["stubborn"], running: ["endless", "stubborn"] };
+  const found = {
+    failed: ["report"],
+    overdue: ["endless"],
+    late: ["endless"],
+    slow: ["stubborn"],
+    running: ["endless", "stubborn"],
+    "200ms": ["endless"],
+  };
   for (const [word, names] of Object.entries(found)) {
     await open(`q=${word}`);
     await page.reload();

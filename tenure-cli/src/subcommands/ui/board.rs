@@ -13,7 +13,7 @@ use tenure::{Client, Holder, LockInfo};
 use super::history::Log;
 use super::runs::{Entry, Runs};
 use crate::shared::reader::{Contents, Sample, is_troubled};
-use crate::shared::view::lock::describe_holder;
+use crate::shared::view::lock::{describe_holder, kind_text};
 
 /// How many of each sample's most contended locks have their waits recorded.
 const CONTENDED: usize = 30;
@@ -141,6 +141,8 @@ impl From<LockInfo> for Lock {
     fn from(info: LockInfo) -> Self {
         let leader = Leader::of(&info);
         let mut words: Vec<String> = info.holders.iter().chain(&info.waiters).map(describe_holder).collect();
+        words.push(kind(&info));
+        words.extend(info.unreadable.clone());
         if let Some(leader) = &leader
             && let Some(address) = &leader.address
         {
@@ -167,6 +169,11 @@ impl Lock {
             held: self.age(holder).unwrap_or_default(),
         }
     }
+}
+
+/// Other subcommands say "2 of 5 slots", but on the dashboard a slot is a job's scheduled time.
+pub(super) fn kind(info: &LockInfo) -> String {
+    kind_text(info, "permits")
 }
 
 /// An opaque holder ID for the browser. The request ID must not leak, because it's enough to release a lease.

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tenure::Holder;
 use tenure::job::{JobInfo, RunInfo};
 
-use super::board::{Board, Hold, Lock, Picture, handle};
+use super::board::{Board, Hold, Lock, Picture, handle, kind};
 use super::history::{Entry, WINDOW};
 use super::lines;
 use super::runs::{RunOutput, Runs};
@@ -19,8 +19,8 @@ use crate::shared::clock::{self, ms, timestamp};
 use crate::shared::exit::Failure;
 use crate::shared::output::truncate_if_long;
 use crate::shared::reader::is_troubled;
-use crate::shared::view::job::{GapJson, JobJson, RunJson, latest_slot};
-use crate::shared::view::lock::{describe_holder, kind_text};
+use crate::shared::view::job::{GapJson, JobJson, RunJson, latest_slot, overdue_since};
+use crate::shared::view::lock::describe_holder;
 use crate::shared::view::machine::{Crontab, Machine, MachineJson};
 
 pub(super) const MAX_ROWS: usize = 1_000;
@@ -30,6 +30,8 @@ const MAX_LANES: usize = 12;
 const MAX_BARS_PER_LANE: usize = 300;
 /// How many of the most contended locks are shown.
 const CONTENDED: usize = 6;
+/// A slot is late if no machine has started it after this time.
+const LATE_AFTER: Duration = Duration::from_secs(5);
 
 pub(super) enum Filter {
     /// The lock and the job with this exact name.
@@ -139,12 +141,18 @@ fn list_or_error<T>(items: &[T], most: usize, error: Option<&Failure>, row: impl
 /// A job's searchable text, in addition to its name and output.
 fn job_words<'a>(job: &'a JobInfo, runs: &'a Runs) -> Vec<&'a str> {
     let mut words = state_words(job);
+    words.push(job.schedule.as_str());
+    words.extend(job.conflicting_apps.iter().chain(&job.unreadable).map(String::as_str));
     if let Some(source) = &job.source {
         words.push(source.file.as_str());
         words.push(source.command.as_str());
     }
     if let Some(run) = &job.last_run {
         words.push(run.host.as_str());
+        words.extend(run.triggered.then_some("triggered"));
+        if let Some(requester) = &run.stop_requested_by {
+            words.extend(["stop requested by", requester]);
+        }
     }
     words.extend(runs.last_failure(job).and_then(RunInfo::cause));
     if let Some(pause) = &job.paused {
@@ -158,6 +166,7 @@ fn state_words(job: &JobInfo) -> Vec<&'static str> {
     let states = [
         ("failed", job.has_failed()),
         ("overdue", job.overdue),
+        ("late", is_late(job)),
         ("blocked", job.blocked),
         ("slow", job.is_slow()),
         ("paused", job.paused.is_some()),
@@ -170,9 +179,15 @@ fn state_words(job: &JobInfo) -> Vec<&'static str> {
     states.into_iter().filter_map(|(word, applies)| applies.then_some(word)).chain([result]).collect()
 }
 
+fn is_late(job: &JobInfo) -> bool {
+    let Some(slot) = job.next_slot.filter(|_| job.paused.is_none()) else { return false };
+    let is_long_due = job.read_at.duration_since(slot).is_ok_and(|delay| delay > LATE_AFTER);
+    is_long_due || overdue_since(job).is_some()
+}
+
 /// A machine's searchable text, in addition to its host name.
 fn machine_words(Machine { info, crontab }: &Machine) -> Vec<&str> {
-    let mut words = vec![info.state.as_str(), &info.file, &info.version];
+    let mut words = vec![info.state.as_str(), &info.file, &info.crontab_digest, &info.version];
     words.extend(info.app.as_deref());
     words.extend(info.tags.iter().chain(&info.running).map(String::as_str));
     words.extend(match crontab {
@@ -188,6 +203,7 @@ fn job_json(job: &JobInfo, runs: &Runs) -> Value {
     let mut row = json!(JobJson::from(job));
     // A string, because JavaScript would round a large number.
     row["fence"] = json!(job.last_run.as_ref().map(|run| run.fence.to_string()));
+    row["late"] = json!(is_late(job));
     let runs_oldest_first = runs.list(job).iter().rev();
     // The strip is a small chart of the recent runs.
     row["strip"] = runs_oldest_first.map(|run| json!([run.result.as_str(), run.duration.map(ms)])).collect();
@@ -253,11 +269,9 @@ fn lock_json(lock: &Lock, max_entries: usize) -> Value {
         })
     };
 
-    // Other subcommands say "2 of 5 slots", but on the dashboard a slot is a job's scheduled time.
-    let unit_of_semaphore = "permits";
     json!({
         "name": info.name,
-        "kind": kind_text(info, unit_of_semaphore),
+        "kind": kind(info),
         "address": leader.as_ref().and_then(|leader| leader.address.as_ref()),
         "unreadable": info.unreadable.as_deref().map(truncate_if_long),
         "holders": list(&info.holders, max_entries, entry_json),

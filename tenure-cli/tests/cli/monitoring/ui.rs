@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tenure::job::Job;
 use tokio::runtime::Runtime;
 
-use crate::machines::store_with_forbidden_roster;
+use crate::machines::{can_name_hosts, start_host, store_with_forbidden_roster};
 use crate::support::{Running, Store, code, eventually, text};
 
 const OFTEN: &str = "--interval=50ms";
@@ -218,6 +218,39 @@ fn a_failure_stays_on_the_page_with_its_output_after_a_success() {
     assert_eq!(names(&ui.picture("q=Disk+full")["jobs"]["rows"]), ["report"]);
     assert_eq!(ui.picture("lock=report")["latest_slot"], job["last_run"]["slot"]);
     assert!(!overview.to_string().contains("disk full"));
+}
+
+#[test]
+fn the_search_finds_locks_by_their_kind() {
+    let store = Store::sqlite();
+    let _holders = [&["a"][..], &["b", "--shared"], &["c", "--slots=3"]].map(|options| store.hold(options));
+    let _leader = store.start(&["lead", "d", "--", "sleep", "600"]);
+    let ui = Ui::start(&store, &[OFTEN]);
+    eventually("it leads", || ui.picture("")["leaders"]["total"] == 1);
+
+    for (query, list, name) in
+        [("exclusive", "locks", "a"), ("shared", "locks", "b"), ("3+permits", "locks", "c"), ("leader", "leaders", "d")]
+    {
+        assert_eq!(names(&ui.picture(&format!("q={query}"))[list]["rows"]), [name], "{query}");
+    }
+}
+
+#[test]
+fn the_search_finds_machines_by_their_crontab() {
+    if !can_name_hosts() {
+        return;
+    }
+    let store = Store::sqlite();
+    let shop = [("web1", "true"), ("web2", "true"), ("web3", "date")];
+    let _shop = shop.map(|(host, command)| start_host(&store, host, "shop", command));
+    let _wiki = [("web4", "id"), ("web5", "pwd")].map(|(host, command)| start_host(&store, host, "wiki", command));
+
+    let ui = Ui::start(&store, &[ONCE]);
+    let found = |query: &str| ui.picture(&format!("q={query}"))["machines"]["rows"].take();
+    let hosts = |query: &str| Value::from_iter(found(query).as_array().unwrap().iter().map(|row| row["host"].clone()));
+    assert_eq!(hosts("crontab+differs"), json!(["web3"]));
+    assert_eq!(hosts("crontabs+disagree"), json!(["web4", "web5"]));
+    assert_eq!(hosts(found("web1")[0]["crontab_digest"].as_str().unwrap()), json!(["web1", "web2"]));
 }
 
 #[test]
