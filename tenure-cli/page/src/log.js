@@ -11,6 +11,9 @@ const MAX_LINES = 10_000;
 /** Scroll positions are fractional, so the end is never reached exactly. */
 const END_SLACK_PX = 4;
 
+/** The boxes that were last scrolled to their end. A resize moves the end away, which mustn't count as scrolling back. */
+const following = new WeakSet();
+
 export class LogBox {
   /** @type {Line[]} */
   lines = [];
@@ -66,11 +69,28 @@ function gap(start, end) {
   return element("span.gap.muted", `… ${(end - start).toLocaleString()} bytes are not shown …`, { "data-key": `gap-${end}` });
 }
 
+const boxes = () => [...document.querySelectorAll(".log")];
+
 /** @param {Element} box */
 function isBeingRead(box) {
+  return hasSelection(box) || !isAtEnd(box);
+}
+
+/** @param {Element} box */
+function hasSelection(box) {
   const selection = getSelection();
-  const hasSelection = selection !== null && !selection.isCollapsed && selection.containsNode(box, true);
-  return hasSelection || box.scrollHeight - box.clientHeight - box.scrollTop > END_SLACK_PX;
+  return selection !== null && !selection.isCollapsed && selection.containsNode(box, true);
+}
+
+/** @param {Element} box */
+function isAtEnd(box) {
+  return box.scrollHeight - box.clientHeight - box.scrollTop <= END_SLACK_PX;
+}
+
+/** @param {Element} box */
+function scrollToEnd(box) {
+  box.scrollTop = box.scrollHeight;
+  following.add(box);
 }
 
 /**
@@ -78,7 +98,6 @@ function isBeingRead(box) {
  * @param {() => void} draw
  */
 export function keepingPlace(draw) {
-  const boxes = () => [...document.querySelectorAll(".log")];
   const beingRead = boxes().filter(isBeingRead);
   // An error is at the end, so its reader has no reason to scroll.
   const candidates = [...beingRead, ...document.querySelectorAll(".log.failed:is(:hover, :focus)")];
@@ -87,7 +106,10 @@ export function keepingPlace(draw) {
 
   draw();
 
-  for (const box of boxes()) if (!beingRead.includes(box)) box.scrollTop = box.scrollHeight;
+  for (const box of boxes()) {
+    if (!beingRead.includes(box)) scrollToEnd(box);
+    else if (hasSelection(box)) following.delete(box);
+  }
   if (anchor?.isConnected) window.scrollBy(0, anchor.getBoundingClientRect().top - top);
 }
 
@@ -100,6 +122,20 @@ function isOnScreen(box) {
 /** @param {HTMLElement} box */
 export function follow(box) {
   getSelection()?.removeAllRanges();
-  box.scrollTop = box.scrollHeight;
+  scrollToEnd(box);
   box.focus({ preventScroll: true });
 }
+
+/** @param {Event} event */
+function noteScroll({ target }) {
+  if (!(target instanceof Element)) return;
+  if (isAtEnd(target)) following.add(target);
+  else following.delete(target);
+}
+
+// Scroll events don't bubble.
+document.addEventListener("scroll", noteScroll, { capture: true });
+// The browser fires this before any scroll event that the resize causes.
+window.addEventListener("resize", () => {
+  for (const box of boxes()) if (following.has(box)) scrollToEnd(box);
+});

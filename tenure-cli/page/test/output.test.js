@@ -43,6 +43,15 @@ async function select(first, last) {
 
 const selection = () => page.evaluate(() => String(getSelection()));
 
+/** Returns once the page has handled the resize. @param {number} width @param {number} height */
+async function resize(width, height) {
+  await page.setViewportSize({ width, height });
+  await page.waitForFunction((wanted) => innerHeight === wanted, height);
+  await nextFrame();
+}
+
+const nextFrame = () => page.evaluate(() => new Promise(requestAnimationFrame));
+
 test("the box opens at the end, follows new lines, and shows their age", async () => {
   const first = print();
   await page.goto(`${server.event.url}&lock=export`);
@@ -129,6 +138,22 @@ test("a line that outgrows the tail is not repeated", async () => {
     await section("Output").getByText(`.${word}`).waitFor();
   }
   assert.deepEqual((await section("Output").locator("pre").textContent())?.match(/first|second/g), ["first", "second"]);
+});
+
+test("a resize neither stops the box from following nor moves a reader to the end", async () => {
+  await resize(1280, 800);
+  run = await startJob("resized", "cat", "--keep-output=all");
+  await page.goto(`${server.event.url}&lock=resized`);
+  await print();
+  await resize(700, 500);
+  assert.ok((await placeOf(printed)).isVisible);
+  await print();
+  assert.ok((await placeOf(printed)).isVisible);
+
+  await line(printed - BATCH).evaluate((node) => node.scrollIntoView({ block: "center" }));
+  await nextFrame();
+  await resize(700, 450);
+  assert.ok((await placeOf(printed - BATCH)).isVisible);
 });
 
 test("the page had no error", () => assert.deepEqual(faults, []));
