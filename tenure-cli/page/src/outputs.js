@@ -3,7 +3,7 @@
 /** @import { History, Output } from "./state.js" */
 import { element } from "./dom.js";
 import { LogBox } from "./log.js";
-import { badge, duration, localTime, relative, section } from "./parts.js";
+import { age, ageText, badge, localTime, relative, section } from "./parts.js";
 
 /** After a longer time between two reads, we can't tell when the new output was stored. */
 const MAX_READ_GAP_MS = 10_000;
@@ -90,7 +90,7 @@ function content(view, now) {
   const isRunning = output.run.result === "running";
   if (!box.kind) return [element("p.muted", whyNotStored(output))];
   if (box.lines.length === 0) return [element("p.muted", `It has printed no output. ${NO_OUTPUT}`)];
-  return [box.render(output.run.cause !== null), element("p.muted", isRunning ? liveAge(view) : finalAge(view, now))];
+  return [box.render(output.run.cause !== null), element("p.muted", isRunning ? liveAge(view, now) : finalAge(view, now))];
 }
 
 /** @param {Output} output */
@@ -102,11 +102,13 @@ function whyNotStored({ run, lacks_option }) {
 /**
  * The store keeps no time with the output, so its age counts from when the page first saw it.
  * @param {RunView} view
+ * @param {string} now
  */
-function liveAge({ readAt, changedAt, sawChange }) {
-  const age = duration(Math.max(1000, readAt - changedAt));
-  const when = sawChange ? `The latest output arrived ${age} ago.` : `No new output for at least ${age}.`;
-  return `${when} A run stores new output about every 5 s (up to 20 s on etcd).`;
+function liveAge({ readAt, changedAt, sawChange }, now) {
+  const when = sawChange
+    ? ["The latest output arrived ", age(Date.parse(now) - changedAt), " ago."]
+    : [`No new output for at least ${ageText(readAt - changedAt)}.`];
+  return [...when, " A run stores new output about every 5 s (up to 20 s on etcd)."];
 }
 
 /** @param {RunView} view @param {string} now */

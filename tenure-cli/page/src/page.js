@@ -4,7 +4,7 @@
 import { changes, clearOutcome, showEndOfStop } from "./changes.js";
 import { byId, update } from "./dom.js";
 import { follow, keepingPlace } from "./log.js";
-import { duration } from "./parts.js";
+import { advanceAges, ageText, duration } from "./parts.js";
 import { ask, offerToken } from "./server.js";
 import { details, overview } from "./views.js";
 
@@ -72,9 +72,10 @@ function showProblem(problem) {
 
 function showAge() {
   if (!shown) return update(byId("sampled"), "");
-  const age = duration(Math.max(1000, Date.now() - shown.takenAt));
+  const age = Date.now() - shown.takenAt;
+  advanceAges(age);
   update(byId("sampled"), [
-    `This snapshot is ${age} old. The store is sampled every ${duration(shown.interval)}, so shorter holds can be missed.`,
+    `This snapshot is ${ageText(age)} old. The store is sampled every ${duration(shown.interval)}, so shorter holds can be missed.`,
     shown.stale && " It is read from a replica, which may lag behind.",
   ]);
 }

@@ -2,7 +2,7 @@
 
 /** @import { Child } from "./dom.js" */
 /** @import { List } from "./state.js" */
-import { element } from "./dom.js";
+import { element, update } from "./dom.js";
 
 /** The colour of each result. @type {Record<string, string>} */
 export const TONES = { succeeded: "good", running: "info", failed: "bad", interrupted: "bad", missed: "warn" };
@@ -66,7 +66,25 @@ export function localTime(time) {
  */
 export function relative(time, now) {
   const ahead = Date.parse(time) - Date.parse(now);
-  return element("span.whole", ahead > 0 ? `in ${duration(ahead)}` : `${duration(-ahead)} ago`, { title: localTime(time) });
+  return element("span.whole", ahead > 0 ? `in ${duration(ahead)}` : [age(-ahead), " ago"], { title: localTime(time) });
+}
+
+/**
+ * The time since an event, which `advanceAges` keeps current while no new sample arrives.
+ * @param {number} ms As of the sample.
+ */
+export function age(ms) {
+  return element("span", ageText(ms), { "data-age": String(ms) });
+}
+
+/** @param {number} sampleAge In milliseconds. */
+export function advanceAges(sampleAge) {
+  for (const node of document.querySelectorAll("[data-age]")) update(node, ageText(Number(node.getAttribute("data-age")) + sampleAge));
+}
+
+/** The page only polls once a second, so a smaller age would be noise. @param {number} ms */
+export function ageText(ms) {
+  return duration(Math.max(1000, ms));
 }
 
 /**

@@ -8,7 +8,7 @@ import { createServer, request } from "node:http";
 import { tmpdir } from "node:os";
 import process from "node:process";
 import { test } from "node:test";
-import { TENURE, address, browser, button, faults, page, profile, runJob, screenshot, section, server, start } from "./support.js";
+import { TENURE, address, browser, button, faults, page, profile, runJob, screenshot, section, server, start, startJob } from "./support.js";
 
 const { REDIS_PID } = process.env;
 
@@ -315,6 +315,30 @@ test("a tablet gets tables, with a late slot marked and missed slots between the
   assert.match((await section("Runs").locator(".badge").allTextContents()).join(), /^succeeded(,missed){1,2},succeeded$/);
   await section("Job").getByText("No machine has started the slot").waitFor();
   await page.setViewportSize({ width: 1280, height: 800 });
+});
+
+test("ages keep counting while the store is down", async () => {
+  const { child } = await startJob("talker", "cat", "--keep-output=all", "--ttl=10m");
+  await page.goto(`${address}#lock=talker`);
+  await section("Output").waitFor();
+  // The page only dates output if it has read the store shortly before, which a stalled machine can prevent.
+  const dated = section("Output").getByText("The latest output arrived");
+  for (let batch = 1; !(await dated.isVisible()); batch++) {
+    child.stdin.write(`batch ${batch}\n`);
+    await section("Output").getByText(`batch ${batch}`).waitFor();
+  }
+
+  process.kill(Number(REDIS_PID), "SIGSTOP");
+  try {
+    await page.getByText("Cannot read the store").waitFor();
+    for (const sentence of [dated, section("Job").getByText(/ago on /)]) {
+      const text = await sentence.innerText();
+      await sentence.filter({ hasNotText: text }).waitFor();
+    }
+  } finally {
+    process.kill(Number(REDIS_PID), "SIGCONT");
+  }
+  await page.getByText("Cannot read the store").waitFor({ state: "detached" });
 });
 
 test("in an outage the last picture stays, with its age and a warning that is always in view", async () => {
