@@ -120,8 +120,15 @@ main.addEventListener("click", (event) => {
 changes.addEventListener("change", () => refreshIn(100));
 
 search.addEventListener("input", () => {
-  history.replaceState(null, "", search.value ? `#${new URLSearchParams({ q: search.value })}` : "#");
-  refreshIn(100);
+  const address = search.value ? `#${new URLSearchParams({ q: search.value })}` : "#";
+  // The first key leaves a lock's page, to which Back must return. Later keys only refine the search.
+  if (route().has("lock")) {
+    history.pushState(null, "", address);
+    navigate();
+  } else {
+    history.replaceState(null, "", address);
+    refreshIn(100);
+  }
 });
 
 byId("login").addEventListener("submit", async (event) => {

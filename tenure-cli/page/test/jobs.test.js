@@ -212,4 +212,15 @@ test("a success clears itself, and a failure stays until it is dismissed", async
   await tab.close();
 });
 
+test("Back returns from a search to the job on whose page it was typed", async () => {
+  await open("");
+  await section("Jobs").getByRole("link", { name: "flaky" }).click();
+  await section("Job").waitFor();
+  await page.getByRole("searchbox").pressSequentially("quiet");
+  await section("Jobs").getByRole("link", { name: "quiet" }).waitFor();
+  await page.goBack();
+  assert.match(page.url(), /#lock=flaky$/);
+  await page.getByRole("heading", { name: "flaky", exact: true }).waitFor();
+});
+
 test("the page had no error", () => assert.deepEqual(faults, []));
