@@ -8,6 +8,7 @@ import { TONES, badge, duration, link, localTime, relative, section, table } fro
 
 /** A strip has room for this many runs, so that the bars of all jobs line up. */
 const PLACES = 20;
+const READ_ONLY_ADVICE = "To run, stop, retry or pause jobs from here, start tenure ui with --allow-job-changes.";
 
 /** @type {Columns<Job>} */
 const STATE_COLUMNS = {
@@ -54,7 +55,7 @@ export function jobSections(job, { history, latest_slot, locks }, canChange) {
       origin(job),
       ...table({ rows: [job], total: 1, error: null }, STATE_COLUMNS, ""),
       job.overdue && !job.blocked && element("p.bad", whyOverdue(job, isLocked)),
-      canChange && !job.unreadable && actions(job, describeSlot(latest_slot, job), isBusy),
+      !job.unreadable && (canChange ? actions(job, describeSlot(latest_slot, job), isBusy) : element("p.muted", READ_ONLY_ADVICE)),
     ]),
     ...outputSections(job.name, history, job.read_at),
     Boolean(job.last_run || history?.gaps.length) &&

@@ -35,6 +35,7 @@ export function details(picture, name, { can_break, can_change_jobs, pattern }) 
   const button = ({ handle, who, fence }) =>
     fence && element("button.bad", "Break…", { "data-action": "break", "data-name": name, "data-handle": handle, "data-who": who });
   const columns = can_break ? { ...HOLDER_COLUMNS, Action: button } : HOLDER_COLUMNS;
+  const breakAdvice = can_break || holders.total === 0 ? "" : "to break a hold from here, start tenure ui with --allow-break";
   const noJob = pattern === "*" ? "No job has this name." : `No job that matches “${pattern}” has this name.`;
   return [
     element("div", [
@@ -45,7 +46,7 @@ export function details(picture, name, { can_break, can_change_jobs, pattern }) 
       !lock && !job && element("p.warn", picture.jobs.error ?? `${noJob} A lock is only listed while it has holders or waiters.`),
     ]),
     ...(job ? jobSections(job, picture, can_change_jobs) : []),
-    section("Holders", "", table(holders, columns, "Nobody holds this lock.")),
+    section("Holders", breakAdvice, table(holders, columns, "Nobody holds this lock.")),
     waiters && section("Waiters", "in queue order", table(waiters, WAITER_COLUMNS, "Nobody is waiting.")),
     timeline(picture),
   ];

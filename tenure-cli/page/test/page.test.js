@@ -131,11 +131,15 @@ test("the keyboard pauses a job with a reason, and resumes it", async () => {
   await page.keyboard.press("Escape");
 });
 
-test("without the flag, the page offers no change", async () => {
+test("without the flags, the page offers no change and names them", async () => {
   const readOnly = await start("ui", "--listen", "127.0.0.1:0");
   const other = await browser.newPage();
   await other.goto(`${readOnly.event.url}&lock=report`);
   await other.getByText("second line").waitFor();
+  assert.equal(await other.getByRole("button").count(), 0);
+  assert.ok(await other.getByText("--allow-job-changes").isVisible());
+  await other.goto(`${readOnly.event.url}&lock=scheduler`);
+  await other.getByText("--allow-break").waitFor();
   assert.equal(await other.getByRole("button").count(), 0);
   await other.close();
   readOnly.child.kill();
