@@ -37,7 +37,7 @@ export function table({ rows, total, error }, columns, ifEmpty) {
     const cells = Object.entries(columns).map(([label, cell]) => element("td", element("div", cell(row, index)), { "data-label": label }));
     return element("tr", cells);
   });
-  const more = rows.length < MAX_ROWS && element("button", "Show more", { "data-action": "more" });
+  const more = rows.length < MAX_ROWS ? element("button", "Show more", { "data-action": "more" }) : "(the most that a list shows)";
   return [
     element("table", [element("thead", head), element("tbody", body)]),
     total > rows.length && element("p.muted", [`${rows.length.toLocaleString()} of ${total.toLocaleString()} `, more]),

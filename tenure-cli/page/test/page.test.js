@@ -223,25 +223,34 @@ test("a fence stays on one line beside a long holder", async () => {
   assert.equal(lines, 1);
 });
 
-test("behind a proxy, the page loads at a path without its last slash", async () => {
-  // It replaces /locks by /, and passes the header Host on.
-  const proxy = createServer(({ url = "", method, headers }, response) => {
-    if (!url.startsWith("/locks")) return void response.writeHead(404).end();
-    const sent = request(address, { path: url.replace("/locks", "/"), method, headers });
-    sent.on("response", (answer) => answer.pipe(response.writeHead(answer.statusCode ?? 502, answer.headers))).end();
-  }).listen(0, "127.0.0.1");
-  await once(proxy, "listening");
-  const { port } = /** @type {import("node:net").AddressInfo} */ (proxy.address());
-  const other = await browser.newPage();
-  try {
-    await other.goto(`http://127.0.0.1:${port}/locks#${server.event.url.split("#")[1]}&lock=deploy`, { waitUntil: "commit" });
-    await other.getByText("release 41").first().waitFor();
-    assert.equal(other.url(), `http://127.0.0.1:${port}/locks/#lock=deploy`);
-  } finally {
-    await other.close();
-    proxy.close();
-  }
-});
+// Proxies differ in whether they replace the prefix with a slash or with nothing.
+for (const replacement of ["/", ""]) {
+  test(`behind a proxy that turns /locks into "${replacement}", the page loads, navigates and changes a job`, async () => {
+    const proxy = createServer(({ url = "", method, headers }, response) => {
+      if (!url.startsWith("/locks")) return void response.writeHead(404).end();
+      const sent = request(address, { path: url.replace("/locks", replacement) || "/", method, headers });
+      sent.on("response", (answer) => answer.pipe(response.writeHead(answer.statusCode ?? 502, answer.headers))).end();
+    }).listen(0, "127.0.0.1");
+    await once(proxy, "listening");
+    const { port } = /** @type {import("node:net").AddressInfo} */ (proxy.address());
+    const other = await browser.newPage();
+    try {
+      await other.goto(`http://127.0.0.1:${port}/locks#${server.event.url.split("#")[1]}&lock=deploy`, { waitUntil: "commit" });
+      await other.getByText("release 41").first().waitFor();
+      assert.equal(other.url(), `http://127.0.0.1:${port}/locks/#lock=deploy`);
+
+      execFileSync(TENURE, ["jobs", "pause", "backup", `--reason=proxy ${port}`], { stdio: "pipe" });
+      await other.getByRole("searchbox").fill(`proxy ${port}`);
+      await other.getByRole("region", { name: "Jobs" }).getByRole("link", { name: "backup" }).click();
+      await other.getByRole("button", { name: "Resume" }).click();
+      await other.getByText("Resumed “backup”").waitFor();
+      assert.equal(other.url(), `http://127.0.0.1:${port}/locks/#lock=backup`);
+    } finally {
+      await other.close();
+      proxy.close();
+    }
+  });
+}
 
 test("a long list shows more rows on request", async () => {
   for (let number = 0; number < 16; number++) execFileSync(TENURE, ["acquire", `order-${number}`, "--for", "5m"]);

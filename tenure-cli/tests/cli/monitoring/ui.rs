@@ -511,6 +511,23 @@ fn the_page_lists_machines_in_chromium() {
 
 #[test]
 #[ignore = "page: it needs Node and Chromium"]
+fn the_page_copes_with_long_lists_long_output_and_a_hidden_tab_in_chromium() {
+    let redis = testkit::Redis::start();
+    let url = testkit::patient(&redis.url());
+    let runtime = Runtime::new().unwrap();
+    let _guards = runtime.block_on(async {
+        let client = tenure::open(&url).await.unwrap();
+        let mut guards = Vec::new();
+        for number in 0..1_050 {
+            guards.push(client.lock(format!("order-{number:04}")).ttl(Duration::from_secs(600)).await.unwrap());
+        }
+        guards
+    });
+    assert!(passes(&mut browser_tests("limits.test.js", &url)));
+}
+
+#[test]
+#[ignore = "page: it needs Node and Chromium"]
 fn the_page_follows_output_on_redis_in_chromium() {
     let redis = testkit::Redis::start();
     assert!(passes(browser_tests("output.test.js", &testkit::patient(&redis.url())).env("TAIL_BYTES", "16384")));
