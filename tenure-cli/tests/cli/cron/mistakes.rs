@@ -34,12 +34,8 @@ fn a_placement_that_is_separated_from_its_job_is_an_error() {
     ];
     assert_check(&separated.map(with_between), Some("isn't directly above this job"));
 
-    let unrelated = [
-        "#0 3 * * * ./old",
-        "# Deletes old orders\n## @daily ./old\n",
-        "\n# tenure: --on db2",
-        "\n# tenure: another",
-    ];
+    let unrelated =
+        ["#0 3 * * * ./old", "# Deletes old orders\n## @daily ./old\n", "\n# tenure: --on db2", "\n# tenure: another"];
     assert_check(&unrelated.map(with_between), None);
     assert_check(&["# tenure: purge\n\n@daily ./purge".to_owned(), "# tenure: --on db1\n".to_owned()], None);
 }

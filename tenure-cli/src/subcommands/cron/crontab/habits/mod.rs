@@ -23,6 +23,7 @@ use self::words::Script;
 use super::job::Job;
 use super::options::is_odd_space;
 use super::parser::Warning;
+use super::substitutions;
 use crate::shared::{clock, duration};
 
 /// A job, and the scripts in its command.
@@ -85,7 +86,8 @@ pub(super) fn masked_failures(jobs: &[Job]) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for (index, line) in lines.iter().enumerate() {
         // These lines get a different fix, which makes this one moot.
-        if needs_placement(line).is_some() || background::dispatcher(line.job).is_some() {
+        let is_unclosed = substitutions::mask(&line.job.written_command).is_none();
+        if is_unclosed || needs_placement(line).is_some() || background::dispatcher(line.job).is_some() {
             continue;
         }
         for text in masked::warnings(line, &lines[index + 1..]) {

@@ -40,8 +40,7 @@ pub(in crate::subcommands::cron::crontab) fn adapt(job: &mut Job, features: &mut
     job.has_pipefail = with_pipefail.is_some();
     job.has_stand_in = missing.is_some();
 
-    if !job.has_stand_in
-        && is_doubtful(&masked)
+    if is_doubtful(&masked)
         && let Some(fault) = syntax_error(job)
     {
         return Some(fault);
@@ -51,15 +50,15 @@ pub(in crate::subcommands::cron::crontab) fn adapt(job: &mut Job, features: &mut
 
 /// Whether it's worth starting a process to check the syntax. A file can have thousands of lines.
 fn is_doubtful(masked: &str) -> bool {
-    let is_unbalanced = |open, close| masked.matches(open).count() != masked.matches(close).count();
     let end = masked.trim_end();
-    is_unbalanced('(', ')') || masked.contains("|&") || end.ends_with("&&") || end.ends_with(['|', '<', '>'])
+    masked.contains(['(', ')']) || masked.contains("|&") || end.ends_with("&&") || end.ends_with(['|', '<', '>'])
 }
 
 fn syntax_error(job: &Job) -> Option<String> {
     let fault = "this line's shell finds a syntax error in it, so it would never run. Look for an unclosed quote or \
                  bracket, or for syntax that needs `SHELL=/bin/bash`";
-    features::has_syntax_error(job.shell(), &job.written_command).then(|| fault.to_owned())
+    let shell = if job.has_stand_in { stand_in::find_bash()? } else { job.shell().to_owned() };
+    features::has_syntax_error(&shell, &job.written_command).then(|| fault.to_owned())
 }
 
 fn rejected_pipefail(job: &Job, features: &mut Features) -> Option<String> {
@@ -90,8 +89,12 @@ fn sets_pipefail(script: &Script) -> bool {
 
 /// In the name of a backup or a log, this lets the machines overwrite each other's files.
 fn empty_host_name(job: &Job, features: &mut Features) -> Option<String> {
-    let command = &job.written_command;
-    let is_used = (command.contains("$HOSTNAME") || command.contains("${HOSTNAME}")) && !command.contains("HOSTNAME=");
+    // Single quotes leave the variable to another shell, and a sourced file may set it.
+    let expanded: String = job.written_command.split('\'').step_by(2).collect();
+    let mut words = expanded.split(|letter: char| !letter.is_alphanumeric() && !"_${".contains(letter));
+    let may_set_it =
+        expanded.contains("HOSTNAME=") || expanded.split([' ', ';', '(']).any(|word| word == "." || word == "source");
+    let is_used = !may_set_it && words.any(|word| word.ends_with("$HOSTNAME") || word.ends_with("${HOSTNAME"));
     let is_empty = is_used
         && (job.has_pipefail || job.has_stand_in)
         && !job.has_variable("HOSTNAME")

@@ -59,7 +59,8 @@ fn pipelines(masked: &str) -> Vec<Vec<Range<usize>>> {
         if !is_pipe && !["&&", "||", ";", "&", "(", ")"].contains(&operator) {
             continue;
         }
-        stages.push(start..position);
+        // `|&` stays with its stage, as the `2>&1` that it stands for would.
+        stages.push(start..if operator == "|&" { position + operator.len() } else { position });
         start = masked.len().min(position + operator.len());
         if is_pipe {
             continue;
@@ -97,8 +98,9 @@ pub(in super::super) fn is_dump_pipeline(stages: &[impl AsRef<[Token]>]) -> bool
     let Some((_last, earlier)) = stages.split_last() else { return false };
     let Some(dump) = earlier.iter().find(|words| is_dump(words)) else { return false };
     // After `2>&1`, the pipe may only carry warnings, all of which a filter may remove.
-    let is_safe =
-        |command: &[&str]| !is_pipefail_unsafe(command) || (only_removes_lines(command) && !dump.contains(&">&"));
+    let is_safe = |command: &[&str]| {
+        !is_pipefail_unsafe(command) || (only_removes_lines(command) && !dump.contains(&">&") && !dump.contains(&"|&"))
+    };
     stages.iter().all(|words| is_simple(words) && is_safe(local_command(words)))
 }
 

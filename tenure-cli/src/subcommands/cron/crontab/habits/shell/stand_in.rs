@@ -34,7 +34,7 @@ pub(super) fn hand_over(job: &Job, command: &str) -> Option<String> {
     Some(format!("export TENURE_LINE={line}{placeholders}; {start}"))
 }
 
-fn find_bash() -> Option<String> {
+pub(super) fn find_bash() -> Option<String> {
     let path = env::var_os("PATH").unwrap_or_default();
     let directories =
         ["/bin", "/usr/bin", "/usr/local/bin"].map(PathBuf::from).into_iter().chain(env::split_paths(&path));
