@@ -61,6 +61,11 @@ impl Task {
         let deliver_pushes = async {
             while let Some(push) = self.pushes.recv().await {
                 (self.on_event)(Event::Pushed(push));
+                // A loan makes each notification wake one more thread, which slows down a contended lock.
+                let loan = self.shared.state.lock().loan.clone();
+                if let Some(loan) = loan {
+                    loan.end();
+                }
             }
         };
         let result = tokio::select! {
