@@ -6,6 +6,9 @@ use std::fmt;
 pub use std::sync::MutexGuard;
 use std::sync::PoisonError;
 
+// The loom models are built without any store.
+#[cfg(any(feature = "redis", all(test, loom)))]
+pub(crate) mod lendable;
 pub(crate) mod modelled;
 
 /// The standard library's mutex, without poisoning.

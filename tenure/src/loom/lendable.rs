@@ -52,7 +52,7 @@ fn model_a_command_is_written_although_the_borrower_never_runs_again() {
             let lent_turn = socket.stream.begin_turn();
             let borrower = thread::spawn({
                 let socket = socket.clone();
-                move || drop(socket.poll_drive(lent_turn, usize::MAX, &Context::from_waker(Waker::noop())))
+                move || _ = socket.poll_drive(lent_turn, usize::MAX, &Context::from_waker(Waker::noop()))
             });
             let caller = thread::spawn({
                 let socket = socket.clone();

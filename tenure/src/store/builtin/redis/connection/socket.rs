@@ -15,7 +15,6 @@
 //! mixes up replies when a server ends a subscription on its own, as a cluster node does.
 
 mod buffered;
-mod lendable;
 mod task;
 
 use std::collections::VecDeque;
@@ -29,7 +28,6 @@ use smallvec::SmallVec;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use self::buffered::Buffered;
-use self::lendable::Lendable;
 use self::task::Task;
 use super::join::{Batch, Replies, Tasks};
 use super::part::Part;
@@ -40,6 +38,7 @@ use crate::base::env;
 use crate::base::env::{Env, Executor, Loan, Moment};
 use crate::base::process::Process;
 use crate::base::sync::Mutex;
+use crate::base::sync::lendable::Lendable;
 use crate::base::time_limit::caller_has_timer;
 use crate::store::shared::net::server::KnownServer;
 use crate::store::shared::net::tls;

@@ -26,9 +26,9 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tracing::Level;
 
 use super::buffered::Buffered;
-use super::lendable::{InUse, Turn};
 use super::{Event, OnEvent, Push, Shared};
 use crate::base::env::{self, Loan, TICK};
+use crate::base::sync::lendable::{InUse, Turn};
 use crate::store::shared::net::tls;
 
 const TICKS_TO_WAIT_FOR_STREAM: u32 = 100;

@@ -4,13 +4,12 @@
 //! Whoever uses the value takes it out, so nobody ever blocks on a thread that has stopped in the middle of a system
 //! call.
 
-use std::future::poll_fn;
 use std::ops::{Deref, DerefMut};
 use std::task::{Context, Poll, Waker};
 
-use crate::base::sync::modelled::Mutex;
+use super::modelled::Mutex;
 
-pub(super) struct Lendable<T>(Mutex<State<T>>);
+pub(crate) struct Lendable<T>(Mutex<State<T>>);
 
 struct State<T> {
     /// `None` while it's in use, and after [`Lendable::close`].
@@ -25,30 +24,30 @@ struct State<T> {
 
 /// Identifies one driver's time in charge. The default is the first driver's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Turn(u64);
+pub(crate) struct Turn(u64);
 
 /// Puts the value back when it's dropped.
-pub(super) struct InUse<'a, T> {
+pub(crate) struct InUse<'a, T> {
     lendable: &'a Lendable<T>,
     /// Only `None` during the drop.
     value: Option<T>,
 }
 
 impl<T> Lendable<T> {
-    pub(super) fn new(value: T) -> Self {
+    pub(crate) fn new(value: T) -> Self {
         let turn = Turn::default();
         Self(Mutex::new(State { value: Some(value), turn, driver: None, is_awaited: false, is_closed: false }))
     }
 
     /// Takes the value unless it's in use.
-    pub(super) fn try_take(&self) -> Option<InUse<'_, T>> {
+    pub(crate) fn try_take(&self) -> Option<InUse<'_, T>> {
         let value = self.0.lock().value.take()?;
         Some(InUse { lendable: self, value: Some(value) })
     }
 
     /// Takes the value for a driver, or returns `None` if its turn is over. Otherwise, the driver is woken by the next
     /// [`wake_driver`](Self::wake_driver) or [`begin_turn`](Self::begin_turn).
-    pub(super) fn poll_take(&self, turn: Turn, context: &Context<'_>) -> Poll<Option<InUse<'_, T>>> {
+    pub(crate) fn poll_take(&self, turn: Turn, context: &Context<'_>) -> Poll<Option<InUse<'_, T>>> {
         let mut state = self.0.lock();
         if state.turn != turn || state.is_closed {
             return Poll::Ready(None);
@@ -62,18 +61,19 @@ impl<T> Lendable<T> {
         if value.is_none() { Poll::Pending } else { Poll::Ready(Some(InUse { lendable: self, value })) }
     }
 
-    pub(super) async fn take(&self, turn: Turn) -> Option<InUse<'_, T>> {
-        poll_fn(|context| self.poll_take(turn, context)).await
+    #[cfg(feature = "redis")]
+    pub(crate) async fn take(&self, turn: Turn) -> Option<InUse<'_, T>> {
+        std::future::poll_fn(|context| self.poll_take(turn, context)).await
     }
 
     /// Call this after leaving work for the driver. A driver must take the value before it looks for work.
-    pub(super) fn wake_driver(&self) {
+    pub(crate) fn wake_driver(&self) {
         let driver = self.0.lock().driver.take();
         wake(driver);
     }
 
     /// Ends the current driver's turn, and returns the next driver's.
-    pub(super) fn begin_turn(&self) -> Turn {
+    pub(crate) fn begin_turn(&self) -> Turn {
         let mut state = self.0.lock();
         state.turn.0 += 1;
         let turn = state.turn;
@@ -84,7 +84,7 @@ impl<T> Lendable<T> {
     }
 
     /// Ends the last turn. The value is dropped now, or as soon as it's no longer in use.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         let mut state = self.0.lock();
         state.is_closed = true;
         let value = state.value.take();
@@ -129,5 +129,5 @@ impl<T> Drop for InUse<'_, T> {
 }
 
 #[cfg(all(test, loom))]
-#[path = "../../../../../loom/lendable.rs"]
+#[path = "../../loom/lendable.rs"]
 mod model;
