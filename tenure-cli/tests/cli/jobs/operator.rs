@@ -2,10 +2,12 @@
 //!
 //! Tier: ci.
 
+use std::fs::{self, File};
+
 use serde_json::Value;
 
 use super::{job, said};
-use crate::support::{Running, Store, UNTIL_SUPERVISED, code, eventually, text, wait_for_file};
+use crate::support::{Running, Store, UNTIL_SUPERVISED, code, eventually, wait_for_file};
 
 /// Runs a job whose slot does not change during a test.
 fn run(store: &Store, options: &[&str], script: &str) -> (i32, String) {
@@ -116,9 +118,12 @@ fn output_is_only_stored_on_request_and_is_passed_on_whole() {
     assert_eq!(history(&store)["last_failure"]["output"], Value::Null);
     // The process in the background keeps both pipes open until the test's folder is gone.
     let script = "seq 100000; echo err >&2; touch here; (while test -e here; do sleep 0.1; done) &";
-    let output = store.line("run x --every 8783h --attempts 2 --keep-output -c").arg(script).output().unwrap();
+    let [out, err] = ["out", "err"].map(|name| File::create(store.path(name)).unwrap());
+    let mut command = store.line("run x --every 8783h --attempts 2 --keep-output -c");
+    let status = command.arg(script).stdout(out).stderr(err).status().unwrap();
+    let [out, err] = ["out", "err"].map(|name| fs::read_to_string(store.path(name)).unwrap());
     let numbers: String = (1..=100_000).map(|number| format!("{number}\n")).collect();
-    assert_eq!((code(output.status), text(&output.stderr), text(&output.stdout) == numbers), (0, "err\n".into(), true));
+    assert_eq!((code(status), err.as_str(), out == numbers), (0, "err\n", true));
 }
 
 #[test]
