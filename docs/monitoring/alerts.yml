@@ -154,8 +154,8 @@ groups:
         expr: max by (instance, name) (tenure_job_name_conflict) == 1
         labels: { severity: ticket }
         annotations:
-          summary: "Two applications share the job {{ $labels.name }}"
-          reason: Each loses the slots that the other one runs. `tenure jobs --check` names them. Rename the job in one of them.
+          summary: "The job {{ $labels.name }} has a name conflict"
+          reason: Two applications share it, or its line also runs under another name. `tenure jobs --check` says which.
 
       - alert: TenureNoJobs
         expr: tenure_store_jobs + tenure_store_jobs_unread == 0

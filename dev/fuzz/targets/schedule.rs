@@ -3,7 +3,7 @@
 #![no_main]
 
 use tenure::internals::parse_duration;
-use tenure::job::internals::Schedule;
+use tenure::internals::job::Schedule;
 
 libfuzzer_sys::fuzz_target!(|text: &str| {
     let mut lines = text.lines();

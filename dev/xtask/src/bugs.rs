@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn every_bug_still_has_its_place() {
         std::env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).unwrap();
-        let bugs: Vec<_> = ["simulate", "chaos"]
+        let bugs: Vec<_> = ["simulate", "chaos", "jobs"]
             .iter()
             .flat_map(|test| Bug::all(&format!("tenure/tests/{test}/bugs")).unwrap())
             .collect();

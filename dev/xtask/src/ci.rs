@@ -54,6 +54,7 @@ const OF_A_RELEASE: &[Step] = &[
     ("wine", systems::wine),
     ("simulate", || simulate::main(&["--seeds", "5000"])),
     ("bugs", || simulate::main(&["--bugs"])),
+    ("job-bugs", || simulate::main(&["--job-bugs"])),
     ("chaos-bugs", || chaos::main(&["--bugs"])),
     ("deb", package::check),
     ("package", package::release),

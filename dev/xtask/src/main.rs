@@ -76,7 +76,7 @@ cargo xtask: tests, checks and benchmarks of tenure
         wine           the tests of dev/wine, built for Windows and run under Wine
   cargo xtask release [--skip STEP…]
       Also runs long optimised features systems msrv hosts fuzz crates servers compat semver interop wine simulate bugs
-      chaos-bugs deb package, and ends with one table.
+      job-bugs chaos-bugs deb package, and ends with one table.
       A step that cannot run on this machine fails, unless it is skipped. Another run on the same commit leaves out the
       checks that have passed, except advisories; delete target/passed to repeat them. Without a git host, ADVISORY_DB=/folder
       names a clone of RustSec's advisory-db.
@@ -96,10 +96,10 @@ cargo xtask: tests, checks and benchmarks of tenure
       breaker is Redis behind a circuit breaker with a fallback, and has the fault stall.
   cargo xtask layers [CRATE…]
       Finds imports against the layers of `tenure`, and circles of imports. In other crates, only circles.
-  cargo xtask simulate [--seeds N] [--seed S] [--bugs [NAME…]]
+  cargo xtask simulate [--seeds N] [--seed S] [--bugs [NAME…]] [--job-bugs [NAME…]]
       Runs the client in a simulated network, for N seeds from S on (20000 from 0). For a seed that breaks a guarantee it
       prints the history, and the command to repeat it. With --bugs it plants known bugs, one after the other, in a
-      copy of the sources, and checks that the simulation finds each.
+      copy of the sources, and checks that the simulation finds each. --job-bugs does that for the daemons' random test.
   cargo xtask chaos [--topology T]… [--nemesis N]… [--seconds S | --minutes M] [--seed X] [--json] [--keep] [--list]
       Breaks real servers for S seconds (10) while clients use them, and checks what the clients saw. Without names it
       runs every fault on every topology that has it; --list shows them. --keep keeps the recorded histories.

@@ -86,6 +86,7 @@ export interface Job {
   keeps_missing_slots: boolean;
   /** The two applications that share the job, or none. */
   conflicting_apps: string[];
+  duplicates: string[];
   paused: Pause | null;
   retry_pending: boolean;
   read_at: string;

@@ -1,5 +1,5 @@
 //! Runs a *hook*: the user's `--on-failure` or `--on-change` command. The former reports a failed or slow attempt,
-//! missed slots or an outage, and the latter that a job has started failing or has recovered.
+//! missed slots or an outage, and the latter that an incident has opened or is resolved.
 
 use std::io;
 use std::process::{Child, Command, Stdio};
@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
-use tenure::job::internals::REPORT_LIMIT;
-use tenure::job::{Alert, AlertEvent};
+use tenure::internals::job::REPORT_LIMIT;
+use tenure::job::{Alert, AlertEvent, AlertReason};
 
 use crate::shared::attempt::slot_name;
 use crate::shared::process::exec;
@@ -19,9 +19,10 @@ use crate::shared::{clock, duration, identity};
 const POLL: Duration = Duration::from_millis(20);
 
 /// The event that triggers a hook.
-pub(crate) struct Incident {
+pub(crate) struct HookEvent {
     /// The value of `TENURE_EVENT`.
-    pub(crate) event: &'static str,
+    pub(crate) name: &'static str,
+    pub(crate) reason: AlertReason,
     pub(crate) slot: SystemTime,
     /// 0 if it isn't about an attempt.
     pub(crate) attempt: u32,
@@ -31,10 +32,10 @@ pub(crate) struct Incident {
     pub(crate) host: Option<String>,
 }
 
-impl Incident {
+impl HookEvent {
     /// Whether it goes to `--on-change` rather than to `--on-failure`.
     pub(crate) fn is_change(&self) -> bool {
-        [AlertEvent::Failing.as_str(), AlertEvent::Recovered.as_str()].contains(&self.event)
+        [AlertEvent::Failing.as_str(), AlertEvent::Recovered.as_str()].contains(&self.name)
     }
 
     /// The option that names its hook.
@@ -44,19 +45,22 @@ impl Incident {
 
     /// An attempt that has failed on this machine.
     pub(crate) fn own_failure(slot: SystemTime, attempt: u32, attempts: u32, cause: String) -> Self {
-        Self { event: AlertEvent::Failed.as_str(), slot, attempt, attempts, cause, host: Some(identity::host()) }
+        let host = Some(identity::host());
+        Self { name: AlertEvent::Failed.as_str(), reason: AlertReason::Failed, slot, attempt, attempts, cause, host }
     }
 
-    /// This machine can't schedule the job, because the store is down or the job is unreadable.
-    pub(crate) fn outage(attempts: u32, cause: String) -> Self {
-        Self { event: "outage", slot: clock::wall(), attempt: 0, attempts, cause, host: None }
+    /// Something that isn't in the job's history: an `outage` or a `conflict`.
+    pub(crate) fn of_daemon(reason: AlertReason, slot: SystemTime, attempts: u32, cause: String) -> Self {
+        let name = if matches!(reason, AlertReason::Conflict | AlertReason::SameHost) { "conflict" } else { "outage" };
+        Self { name, reason, slot, attempt: 0, attempts, cause, host: None }
     }
 }
 
-impl From<&Alert> for Incident {
+impl From<&Alert> for HookEvent {
     fn from(alert: &Alert) -> Self {
         Self {
-            event: alert.event.as_str(),
+            name: alert.event.as_str(),
+            reason: alert.reason,
             slot: alert.slot,
             attempt: alert.attempt,
             attempts: alert.attempts,
@@ -73,11 +77,11 @@ impl From<&Alert> for Incident {
 /// to the hook.
 pub(crate) async fn run(
     name: &str,
-    incident: &Incident,
+    event: &HookEvent,
     prepare: impl FnOnce(&mut Command) -> io::Result<()>,
     mut next_signal: impl AsyncFnMut() -> Signal,
 ) -> Result<(), String> {
-    let mut hook = start(name, incident, prepare).map_err(|error| format!("cannot start it: {error}"))?;
+    let mut hook = start(name, event, prepare).map_err(|error| format!("cannot start it: {error}"))?;
     let pid = Pid::from_raw(hook.id() as i32);
 
     let give_up_at = clock::now() + REPORT_LIMIT;
@@ -105,20 +109,22 @@ fn send_to_hook(pid: Pid, signal: Signal) {
     }
 }
 
-/// Spawns the hook with the incident in its environment. See [`run`] for `prepare`.
-fn start(name: &str, incident: &Incident, prepare: impl FnOnce(&mut Command) -> io::Result<()>) -> io::Result<Child> {
+/// Spawns the hook with the event in its environment. See [`run`] for `prepare`.
+fn start(name: &str, event: &HookEvent, prepare: impl FnOnce(&mut Command) -> io::Result<()>) -> io::Result<Child> {
     // The hook must have no terminal, because a prompt would suspend it.
     let mut helper = exec::without_terminal()?;
     prepare(&mut helper)?;
+    identity::pass_host_to(&mut helper);
 
     helper
         .env("TENURE_NAME", name)
-        .env("TENURE_EVENT", incident.event)
-        .env("TENURE_SLOT", slot_name(incident.slot))
-        .env("TENURE_ATTEMPT", incident.attempt.to_string())
-        .env("TENURE_ATTEMPTS", incident.attempts.to_string())
-        .env("TENURE_CAUSE", safe_in_json(&incident.cause))
-        .env("TENURE_HOST", safe_in_json(incident.host.as_deref().unwrap_or_default()))
+        .env("TENURE_EVENT", event.name)
+        .env("TENURE_REASON", event.reason.as_str())
+        .env("TENURE_SLOT", slot_name(event.slot))
+        .env("TENURE_ATTEMPT", event.attempt.to_string())
+        .env("TENURE_ATTEMPTS", event.attempts.to_string())
+        .env("TENURE_CAUSE", safe_in_json(&event.cause))
+        .env("TENURE_HOST", safe_in_json(event.host.as_deref().unwrap_or_default()))
         .stdin(Stdio::null())
         .spawn()
         .map_err(exec::explain_helper_spawn_error)

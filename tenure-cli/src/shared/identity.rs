@@ -5,14 +5,21 @@
 
 use std::ffi::OsStr;
 use std::path::Path;
+use std::process::Command;
 
 use nix::unistd::{Uid, User};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tenure::Holder;
+use tenure::internals::{host_name, set_host_name};
+
+use crate::shared::exit::Failure;
 
 /// The program name recorded for a lease.
 pub(crate) const ACQUIRE: &str = "tenure acquire";
+pub(crate) const HOST_VARIABLE: &str = "TENURE_HOSTNAME";
+/// Linux allows 64 bytes, and `tenure cron` may add a suffix.
+const MAX_HOST_BYTES: usize = 72;
 /// In bytes.
 pub(crate) const MAX_PURPOSE_BYTES: usize = 256;
 
@@ -86,7 +93,44 @@ pub(crate) fn user() -> String {
 }
 
 pub(crate) fn host() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
+    host_name()
+}
+
+/// Applies TENURE_HOSTNAME to this process.
+pub(crate) fn choose_host_from_environment() -> Result<(), Failure> {
+    let name = std::env::var_os(HOST_VARIABLE).unwrap_or_default();
+    if !name.is_empty() {
+        let name =
+            parse_host(&name.to_string_lossy()).map_err(|why| Failure::usage(format!("{HOST_VARIABLE}: {why}")))?;
+        set_host_name(&name);
+    }
+    Ok(())
+}
+
+pub(crate) fn parse_host(name: &str) -> Result<String, String> {
+    let is_plain = name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-~".contains(letter));
+    if is_plain && name.len() <= MAX_HOST_BYTES {
+        return Ok(name.to_owned());
+    }
+    Err(format!(
+        "a host name has 1 to {MAX_HOST_BYTES} letters, digits, dots, hyphens or underscores, and starts with a letter or \
+         a digit"
+    ))
+}
+
+/// Gives a child process our host name, if that isn't the one it would find.
+pub(crate) fn pass_host_to(child: &mut Command) {
+    let host = host();
+    if std::env::var_os(HOST_VARIABLE).is_some() || rustix::system::uname().nodename().to_string_lossy() != host {
+        child.env(HOST_VARIABLE, host);
+    }
+}
+
+/// Identifies the kernel's current boot. Containers on one machine share it. Only Linux has one.
+pub(crate) fn boot() -> Option<String> {
+    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(id.get(..8)?.to_owned())
 }
 
 /// A holder's [`details`]. Empty for holders and waiters other than `tenure run`.

@@ -28,6 +28,7 @@ pub(crate) mod job_options;
 pub(crate) mod lease;
 pub(crate) mod lock_names;
 pub(crate) mod locking;
+pub(crate) mod open_incident;
 pub(crate) mod output;
 pub(crate) mod pattern;
 pub(crate) mod process;

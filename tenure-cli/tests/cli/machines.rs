@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tenure::block_on;
+use tenure::internals::job::{Description, Member};
 use tenure::job::MachineState;
-use tenure::job::internals::{Description, Member};
 use testkit::{Clock, Link, patient};
 
 use crate::support::{Running, Store, code, eventually, text, through};

@@ -1,7 +1,5 @@
 //! Retry delays.
 
-#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
-
 use std::time::Duration;
 
 use crate::base::env::Env;

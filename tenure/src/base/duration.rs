@@ -23,7 +23,6 @@ pub(crate) fn check_range(name: &str, value: Duration, (least, most): (Duration,
 /// # Errors
 ///
 /// Returns a hint for the user if the text isn't a valid duration.
-#[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
 pub fn parse(text: &str) -> Result<Duration, &'static str> {
     const ADVICE: &str = "write 500ms, 30s, 5m or 1h30m";
     if has_thousands_comma(text) {

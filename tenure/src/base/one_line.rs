@@ -1,7 +1,5 @@
 //! Escaping for log output. Names may come from users or from the store, and must not be able to forge log lines.
 
-#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
-
 use std::fmt::{self, Display, Write};
 
 /// Displays a value with its control characters escaped, as in `\t` and `\u{1b}`.

@@ -4,8 +4,6 @@
 //! therefore restarts with each page. Stores report pages through a task-local, because the user may have put a wrapper
 //! between the client and the store.
 
-#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
-
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

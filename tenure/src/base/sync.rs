@@ -1,7 +1,5 @@
 //! The mutex used throughout tenure. Code that loom checks uses the one in [`modelled`] instead.
 
-#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
-
 use std::fmt;
 pub use std::sync::MutexGuard;
 use std::sync::PoisonError;
@@ -29,7 +27,6 @@ impl<T> Mutex<T> {
     }
 
     /// Consumes the mutex, returning its value.
-    #[cfg(feature = "internals")]
     pub fn into_inner(self) -> T {
         self.0.into_inner().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,16 +1,15 @@
 //! A job's validated options.
 
-#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
-
 use std::time::Duration;
 
 use super::alerts::Alerts;
 use super::alerts::changes::Changes;
-use super::alerts::condition::SlotLimits;
 use super::delay::Delay;
+use super::rules::Rules;
 use super::stored::companion::is_companion;
-pub(super) use super::stored::outage::repeat_in_outage;
-use super::stored::state::{MAX_ATTEMPTS, State, check_has_notes, notes_of};
+use super::stored::notes::{check_has_notes, notes_of};
+use super::stored::run_record::MAX_ATTEMPTS;
+use super::stored::state::State;
 use super::time::schedule::Schedule;
 use crate::base::env::Env;
 use crate::base::error::{Result, invalid};
@@ -22,12 +21,10 @@ use crate::client::client::Client;
 pub struct Plan {
     pub(super) client: Client,
     pub(super) key: Key,
-    pub(super) schedule: Schedule,
-    pub(super) attempts: u32,
-    pub(super) late: Option<Duration>,
-    pub(super) delay: Delay,
+    pub(super) rules: Rules,
     pub(super) keeps_logs: bool,
-    pub(super) app: Option<String>,
+    /// Another job, whose pause also applies to this one.
+    pub(super) paused_with: Option<Key>,
     pub(super) alerts: Alerts,
 }
 
@@ -56,17 +53,8 @@ impl Plan {
         check_has_notes(client)?;
 
         let alerts = Alerts::new(client.clone(), key.clone(), attempts);
-        Ok(Self {
-            client: client.clone(),
-            key,
-            schedule,
-            attempts,
-            late,
-            delay: Delay::default(),
-            keeps_logs: false,
-            app: None,
-            alerts,
-        })
+        let rules = Rules { schedule, attempts, late, delay: Delay::default() };
+        Ok(Self { client: client.clone(), key, rules, keeps_logs: false, paused_with: None, alerts })
     }
 
     /// Fails if the store will refuse the job's lock, so that the error surfaces at startup rather than at the first
@@ -81,13 +69,14 @@ impl Plan {
 
     /// Sets the `attempt_delay` option.
     pub fn with_attempt_delay(mut self, delay: Option<Duration>) -> Self {
-        self.delay.option = delay;
+        self.rules.delay.option = delay;
         self
     }
 
     /// Enables backoff between attempts even without `attempt_delay`. This is for callers that run a scheduler.
     pub fn with_backoff(mut self) -> Self {
-        self.delay.has_backoff = true;
+        self.rules.delay.has_backoff = true;
+        self.alerts.late_results.can_defer_alerts = true;
         self
     }
 
@@ -98,16 +87,20 @@ impl Plan {
     }
 
     /// Sets whether the caller stores the output of its attempts.
-    #[cfg(feature = "internals")]
     pub fn with_logs(mut self, keeps_logs: bool) -> Self {
         self.keeps_logs = keeps_logs;
         self
     }
 
     /// Names the caller's application, so that two applications notice if they share the job.
-    #[cfg(feature = "internals")]
     pub fn with_app(mut self, app: Option<String>) -> Self {
-        self.app = app;
+        self.alerts.app = app;
+        self
+    }
+
+    /// Makes a scheduler treat the job as paused while the job `name` is.
+    pub fn paused_with(mut self, name: Option<&str>) -> Self {
+        self.paused_with = name.and_then(|name| Key::new(name).ok());
         self
     }
 
@@ -119,39 +112,31 @@ impl Plan {
 
     /// Sets whether the caller has a hook for changes in the job's condition.
     pub fn with_change_hook(mut self, has_hook: bool) -> Self {
-        self.alerts.changes = has_hook.then(|| {
-            let limits = SlotLimits { schedule: self.schedule.clone(), attempts: self.attempts, late: self.late };
-            Changes::new(self.client.clone(), self.key.clone(), limits)
-        });
+        self.alerts.changes = has_hook.then(|| Changes::new(self.client.clone(), self.key.clone(), self.rules.clone()));
         self
     }
 
     /// The job's alerts.
-    #[cfg(feature = "internals")]
     pub fn alerts(&self) -> &Alerts {
         &self.alerts
     }
 
     pub(super) fn follows_schedule(&self) -> bool {
-        self.delay.has_backoff
+        self.rules.delay.has_backoff
     }
 
     pub(super) fn env(&self) -> &Env {
         &self.client.core.store.env
     }
 
-    pub(super) fn has_same_schedule(&self, state: &State) -> bool {
-        self.schedule.as_str() == state.timetable.schedule
-    }
-
     /// Returns a warning if the job was last run or scheduled with a different schedule.
     pub(super) fn other_schedule_warning(&self, state: &State) -> Option<String> {
-        if self.has_same_schedule(state) {
+        if self.rules.has_same_schedule(state) {
             return None;
         }
 
         let key = &self.key;
-        let ours = self.schedule.as_str();
+        let ours = self.rules.schedule.as_str();
         let theirs = &state.timetable.schedule;
         let last_host = match &state.run {
             Some(run) => format!(", and last ran on {:?}", run.host),

@@ -3,11 +3,12 @@
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::Write;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
 use tenure::block_on;
-use tenure::job::internals::{Log, MAX_LOG, Plan, Schedule, Slot};
+use tenure::internals::job::{Beginning, Log, MAX_LOG, Plan, Schedule, Slot, begin};
 use tenure::job::{Outcome, RunResult};
 use testkit::eventually;
 
@@ -55,7 +56,8 @@ fn a_missed_slot_that_the_release_has_recorded_raises_our_alert() {
     let server = testkit::Redis::start();
     let old_run = || tenure(&server.url(), &["run", "--every=1s", "--wait=1m", "x", "--", "true"]);
     let (client, second) = (block_on(tenure::open(&server.url())).unwrap(), Duration::from_secs(1));
-    let plan = Plan::new(&client, "x", Schedule::every(second, None).unwrap(), 1, None).unwrap().with_hook(true);
+    let plan =
+        Arc::new(Plan::new(&client, "x", Schedule::every(second, None).unwrap(), 1, None).unwrap().with_hook(true));
     old_run();
     assert!(block_on(plan.alerts().next()).unwrap().is_none());
     std::thread::sleep(2 * second);
@@ -71,11 +73,12 @@ fn the_release_neither_continues_a_stopped_slot_nor_trips_over_stored_output() {
     let run = ["run", "--every=8783h", "--attempts=5", "x"];
     let (client, period) = (block_on(tenure::open(url)).unwrap(), Duration::from_secs(8_783 * 3_600));
     let job = client.job("x").every(period).attempts(5).warn_after(Duration::from_millis(1));
-    let plan = Plan::new(&client, "x", Schedule::every(period, None).unwrap(), 5, None).unwrap().with_logs(true);
+    let plan =
+        Arc::new(Plan::new(&client, "x", Schedule::every(period, None).unwrap(), 5, None).unwrap().with_logs(true));
     block_on(async {
-        let slot = Slot::of_caller(&plan, SystemTime::now(), SystemTime::now(), Duration::ZERO).await.unwrap();
+        let mut slot = Slot::of_caller(&plan, SystemTime::now(), SystemTime::now(), Duration::ZERO).await.unwrap();
         let guard = client.lock("x").await.unwrap();
-        let attempt = slot.begin(&guard).await.unwrap().unwrap();
+        let Beginning::Begun(attempt) = begin(&mut slot, &guard).await.unwrap() else { panic!("no attempt is due") };
         let log = Log { tail: vec![0xff; MAX_LOG].into(), printed: 1 << 20, is_final: false };
         attempt.log_writer().unwrap().write_if_due(log).await.unwrap();
         guard.release().await.unwrap();

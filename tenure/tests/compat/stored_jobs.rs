@@ -13,7 +13,8 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use serde_json::Value;
-use tenure::job::internals::{Alert, Delivery, Plan, Recipient, Schedule, read_log};
+use tenure::internals::job::{Delivery, Plan, Recipient, Schedule, read_log};
+use tenure::job::Alert;
 use tenure::job::{GapReason, RunResult};
 use tenure::{Client, Key, block_on};
 use testkit::eventually;

@@ -3,12 +3,13 @@
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 
-use tenure::job::GapReason::{Busy, NoRoom, NotStarted, Paused, ScheduleChanged, StoreFailed, TooLate, Various};
-use tenure::job::internals::{Notice, Plan, Schedule, Scheduler};
+use tenure::internals::job::{Notice, Plan, Schedule};
+use tenure::job::GapReason::{Busy, NotStarted, Paused, ScheduleChanged, StoreFailed, TooLate, Various};
 use tracing::field::Field;
 use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
+use crate::daemon::Daemon;
 use crate::support::{Starts, gaps, info, minutely, once, schedule};
 use crate::world::{Fault, World, secs, sleep};
 
@@ -314,19 +315,23 @@ async fn an_outage_is_reported_once_although_the_job_waits_for_room_meanwhile() 
     let world = World::new(1);
     let (client, link) = world.machine(0);
     let plan = Plan::new(&client, "x", Schedule::every(secs(10), Some("UTC")).unwrap(), 1, None).unwrap();
-    let mut scheduler = Scheduler::new(&plan);
-    let notices = Mutex::new(Vec::new());
-    let notify = |notice| match notice {
-        Notice::Outage(_) => notices.lock().unwrap().push("outage"),
-        Notice::Recovered => notices.lock().unwrap().push("recovered"),
+    let notices = crate::world::Log::new();
+    let log = notices.clone();
+    let daemon = Daemon::succeeding(&client, "x").with_notices(move |notice| match notice {
+        Notice::Outage(_) => drop(log.begin("outage")),
+        Notice::Recovered => drop(log.begin("recovered")),
         _ => {}
-    };
-    link.fault(Fault::Refuse);
-    tokio::time::timeout(secs(30), scheduler.due(notify)).await.unwrap_err();
-    tokio::time::timeout(secs(30), scheduler.watch(secs(1), NoRoom, notify)).await.unwrap_err();
-    assert_eq!(*notices.lock().unwrap(), ["outage"]);
+    });
+    let room = daemon.room.clone();
+    let other_job = room.acquire().await.unwrap();
+    tokio::spawn(daemon.follow(plan));
+    sleep(15).await;
 
+    link.fault(Fault::Refuse);
+    sleep(60).await;
+    assert_eq!(notices.all(), ["outage"]);
     link.fault(Fault::None);
-    scheduler.due(notify).await.unwrap();
-    assert_eq!(*notices.lock().unwrap(), ["outage", "recovered"]);
+    drop(other_job);
+    sleep(5).await;
+    assert_eq!(notices.all(), ["outage", "recovered"]);
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tenure::Key;
-use tenure::job::internals::{forget_all, pause_all, resume_all};
+use tenure::internals::job::{forget_all, pause_all, resume_all};
 use tokio::time::Instant;
 
 use crate::support::{Starts, minutely, once, schedule};

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use proptest::test_runner::{Config, RngSeed};
-use tenure::job::internals::Schedule;
+use tenure::internals::job::Schedule;
 
 use crate::world::secs;
 

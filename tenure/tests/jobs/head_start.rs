@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use tenure::Client;
-use tenure::job::internals::{Plan, Schedule, Scheduler};
+use tenure::internals::job::{Plan, Schedule};
 use tokio::time::Instant;
 
+use crate::daemon::{Daemon, run_process};
 use crate::support::seeds;
 use crate::world::{Log, World, secs, sleep};
 
@@ -87,24 +88,15 @@ impl Case {
         let plan = Plan::new(&client, "x", schedule, self.attempts, self.late).unwrap();
         let plan = plan.with_backoff().with_attempt_delay(self.delay);
         let lock = client.lock("x").local_queue(false).build().unwrap();
-        let mut scheduler = Scheduler::new(&plan);
-        loop {
-            let slot = scheduler.due_and_free(drop).await.unwrap();
-            let Some(guard) = lock.try_lock().await.unwrap() else {
-                scheduler.busy(&slot);
-                continue;
+        let launch = move |slot| {
+            let (lock, starts) = (lock.clone(), starts.clone());
+            let failing = move |attempt| async move {
+                self.work(attempt, &starts).await;
+                Some("no luck")
             };
-            let Ok(attempt) = slot.begin(&guard).await.unwrap() else {
-                guard.release().await.unwrap();
-                scheduler.busy(&slot);
-                continue;
-            };
-
-            self.work(attempt.number(), &starts).await;
-            attempt.end(Some("no luck"), None, None).await.unwrap();
-            guard.release().await.unwrap();
-            scheduler.failed(&slot);
-        }
+            async move { run_process(&lock, slot, failing).await }
+        };
+        Daemon::new(launch).follow(plan).await;
     }
 
     /// How many attempts a lone machine gets with the waits of 0.1.7, whose head start does not grow, if the store

@@ -4,11 +4,12 @@ use std::future::pending;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::join_all;
-use tenure::job::internals::{Plan, Schedule, Scheduler};
+use tenure::internals::job::{Plan, Schedule};
 use tenure::job::{Job, JobInfo, Outcome, Run, RunResult, Skip};
 use tenure::store::{Note, NoteStore};
 use tenure::{Client, ErrorKind, Key};
 
+use crate::daemon::{Daemon, run_process};
 use crate::support::{Starts, info, minutely, once, schedule, work};
 use crate::world::{Fault, World, second, secs, sleep};
 
@@ -277,16 +278,17 @@ async fn the_second_attempt_goes_to_an_idle_machine_and_not_to_the_one_that_has_
             sleep(start).await;
             let client = world.client();
             let plan = Plan::new(&client, "x", Schedule::every(secs(300), None).unwrap(), 2, None).unwrap();
-            let mut scheduler = Scheduler::new(&plan);
-            loop {
-                let slot = scheduler.due_and_free(drop).await.unwrap();
-                let guard = client.lock("x").await.unwrap();
-                let attempt = slot.begin(&guard).await.unwrap().unwrap();
-                log.begin(start);
-                sleep(length).await;
-                attempt.end(Some("disk full"), None, None).await.unwrap();
-                scheduler.failed(&slot);
-            }
+            let (lock, log) = (client.lock("x").build().unwrap(), log.clone());
+            let launch = move |slot| {
+                let (lock, log) = (lock.clone(), log.clone());
+                let failing = move |_| async move {
+                    log.begin(start);
+                    sleep(length).await;
+                    Some("disk full")
+                };
+                async move { run_process(&lock, slot, failing).await }
+            };
+            Daemon::new(launch).follow(plan).await;
         };
         assert!(tokio::time::timeout(secs(550), join_all([machine(0), machine(301)])).await.is_err());
         assert_eq!(log.all(), [0, 301], "runs of {length} s");

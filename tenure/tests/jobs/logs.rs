@@ -1,21 +1,24 @@
 //! How long an attempt's stored output stays readable.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use tenure::Client;
+use tenure::internals::job::{AttemptEnd, Log, Plan, Schedule, Slot, read_log};
 use tenure::job::RunInfo;
-use tenure::job::internals::{Log, Plan, Schedule, Slot, read_log};
 
+use crate::daemon::begin_if_due;
 use crate::world::{World, secs, sleep};
 
 /// Makes an attempt as the CLI does, which prints a line and ends at once.
 async fn attempt(client: &Client, now: SystemTime, error: Option<&str>) -> RunInfo {
-    let plan = Plan::new(client, "x", Schedule::every(secs(3_600), None).unwrap(), 1, None).unwrap().with_logs(true);
-    let slot = Slot::of_caller(&plan, now, now, Duration::ZERO).await.unwrap();
+    let plan =
+        Arc::new(Plan::new(client, "x", Schedule::every(secs(3_600), None).unwrap(), 1, None).unwrap().with_logs(true));
+    let mut slot = Slot::of_caller(&plan, now, now, Duration::ZERO).await.unwrap();
     let guard = client.lock("x").await.unwrap();
-    let attempt = slot.begin(&guard).await.unwrap().expect("an attempt is due");
+    let mut attempt = begin_if_due(&mut slot, &guard).await.unwrap().expect("an attempt is due");
     let writer = attempt.log_writer().unwrap();
-    attempt.end(error, None, None).await.unwrap();
+    attempt.record_end(&error.map(AttemptEnd::failure).unwrap_or_default()).await.unwrap();
     let log = Log { tail: "last line".into(), printed: 9, is_final: false };
     writer.finish(Some(log), error.is_none()).await.unwrap();
     guard.release().await.unwrap();
@@ -65,10 +68,12 @@ async fn three_failures_in_quick_succession_all_keep_their_output_until_later_at
 async fn forget_deletes_output_that_was_in_flight_although_the_job_is_back() {
     let world = World::new(1);
     let client = world.client();
-    let plan = Plan::new(&client, "x", Schedule::every(secs(3_600), None).unwrap(), 1, None).unwrap().with_logs(true);
-    let slot = Slot::of_caller(&plan, world.now(), world.now(), Duration::ZERO).await.unwrap();
+    let plan = Arc::new(
+        Plan::new(&client, "x", Schedule::every(secs(3_600), None).unwrap(), 1, None).unwrap().with_logs(true),
+    );
+    let mut slot = Slot::of_caller(&plan, world.now(), world.now(), Duration::ZERO).await.unwrap();
     let guard = client.lock("x").await.unwrap();
-    let attempt = slot.begin(&guard).await.unwrap().expect("an attempt is due");
+    let attempt = begin_if_due(&mut slot, &guard).await.unwrap().expect("an attempt is due");
     let job = client.job("x");
     let run = job.info().await.unwrap().unwrap().last_run.unwrap();
 

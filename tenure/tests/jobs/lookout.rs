@@ -1,7 +1,8 @@
 //! A machine that watches a job without running it.
 
+use std::sync::Arc;
+use tenure::internals::job::{IfMissing, Lookout, Plan, Schedule};
 use tenure::job::AlertEvent;
-use tenure::job::internals::{IfMissing, Lookout, Plan, Schedule};
 use tokio::task::JoinSet;
 
 use crate::support::{Calls, Starts, alerting, history, minutely, schedule};
@@ -11,7 +12,7 @@ use crate::world::{Fault, FaultyStore, World, second, secs, sleep};
 fn watch(world: &World, calls: &Calls) -> (JoinSet<()>, FaultyStore) {
     let (client, link) = world.machine(0);
     let plan = Plan::new(&client, "x", Schedule::every(secs(60), Some("UTC")).unwrap(), 1, None).unwrap();
-    let plan = plan.with_hook(true);
+    let plan = Arc::new(plan.with_hook(true));
     let (world, calls) = (world.clone(), calls.clone());
     let mut process = JoinSet::new();
     process.spawn(async move {
@@ -104,7 +105,7 @@ async fn an_outage_is_not_blamed_on_a_machine_that_is_slower_to_reconnect() {
 async fn other_requests_that_keep_failing_only_delay_the_alert() {
     let world = World::new(1);
     let (client, link) = world.machine(0);
-    let plan = Plan::new(&client, "x", Schedule::every(secs(60), Some("UTC")).unwrap(), 1, None).unwrap();
+    let plan = Arc::new(Plan::new(&client, "x", Schedule::every(secs(60), Some("UTC")).unwrap(), 1, None).unwrap());
     let mut lookout = Lookout::new(&plan, IfMissing::Create);
     for _ in 0..20 {
         link.fault(Fault::Refuse);

@@ -1,10 +1,11 @@
 //! The changes of a job whose only machine comes and goes, while other machines watch it.
 
 use std::future::pending;
+use std::sync::Arc;
 
 use futures_util::future::join_all;
+use tenure::internals::job::{IfMissing, Lookout, Plan, Recipient, Schedule};
 use tenure::job::AlertEvent::{self, Failing, Recovered};
-use tenure::job::internals::{IfMissing, Lookout, Plan, Recipient, Schedule};
 use tenure::job::{Alert, Job, Outcome, WorkError};
 
 use crate::support::{Starts, schedule};
@@ -32,7 +33,7 @@ impl Recipient for Survivor {
 
 async fn watch(world: &World, changes: &Changes) {
     let hourly = Schedule::every(secs(HOUR), Some("UTC")).unwrap();
-    let plan = Plan::new(&world.client(), "x", hourly, 1, None).unwrap().with_change_hook(true);
+    let plan = Arc::new(Plan::new(&world.client(), "x", hourly, 1, None).unwrap().with_change_hook(true));
     let survivor = Survivor(changes.clone());
     let mut lookout = Lookout::new(&plan, IfMissing::Ignore);
     let look = async {

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
-use tenure::job::GapReason;
-use tenure::job::internals::{Alert, Notice, Plan, Schedule, Scheduler, Slot};
+use tenure::internals::job::{AttemptEnd, Launch, Notice, Order, Plan, Schedule, Slot};
+use tenure::job::Alert;
 use tenure::{Client, Guard, Lock, Result};
 use tokio::task::JoinSet;
 
+use crate::daemon::{Daemon, begin_if_due};
 use crate::world::{Fault, FaultyStore, World, second, secs, sleep};
 
 #[derive(Clone, Copy, Debug)]
@@ -129,9 +130,9 @@ struct Line {
 }
 
 impl Line {
-    fn plan(&self) -> Plan {
+    fn plan(&self) -> Arc<Plan> {
         let schedule = Schedule::every(secs(self.period), Some("UTC")).unwrap();
-        Plan::new(&self.client, "x", schedule, 1, self.late).unwrap().with_hook(true)
+        Arc::new(Plan::new(&self.client, "x", schedule, 1, self.late).unwrap().with_hook(true))
     }
 
     fn now(&self) -> SystemTime {
@@ -164,7 +165,7 @@ impl Line {
                 () = self.keep_reporting(&plan) => unreachable!(),
             };
             slot.catch_up(self.now())?;
-            if self.attempt(&slot, guard, link).await? != Some(Work::Crashes) {
+            if self.attempt(&mut slot, guard, link).await? != Some(Work::Crashes) {
                 self.report(&plan).await;
             }
         }
@@ -173,46 +174,42 @@ impl Line {
 
     async fn schedule(&self) {
         let plan = self.plan();
-        let mut scheduler = Scheduler::new(&plan);
-        let notify = |notice| self.script.state().outages += usize::from(matches!(notice, Notice::Outage(_)));
-        let runs = async {
-            loop {
-                let slot = scheduler.due_and_free(notify).await.unwrap();
-                let attempt = async {
-                    let (lock, link) = self.lock_of_run(&slot);
-                    let Some(guard) = lock.try_lock().await? else { return Ok(None) };
-                    self.attempt(&slot, guard, link).await
-                };
-                let ended = tokio::select! {
-                    biased;
-                    ended = attempt => ended,
-                    never = scheduler.watch(slot.until_next(), GapReason::Busy, notify) => never,
-                };
-                match ended {
-                    Ok(None) => scheduler.busy(&slot),
-                    Ok(Some(Work::Takes(_) | Work::LeavesItsLock(_))) => scheduler.ended(&slot),
-                    Ok(Some(_)) => scheduler.failed(&slot),
-                    Err(error) => scheduler.not_started(&slot, GapReason::StoreFailed, &error.to_string(), notify),
-                }
-            }
+        let (line, script) = (self.clone(), self.script.clone());
+        let daemon = Daemon::new(move |slot| line.clone().launch(slot))
+            .with_notices(move |notice| script.state().outages += usize::from(matches!(notice, Notice::Outage(_))));
+        tokio::join!(daemon.obey(Order::new(plan.clone())), self.keep_reporting(&plan));
+    }
+
+    async fn launch(self, mut slot: Slot) -> Launch {
+        let (lock, link) = self.lock_of_run(&slot);
+        let ended = match lock.try_lock().await {
+            Ok(Some(guard)) => self.attempt(&mut slot, guard, link).await,
+            busy_or_failed => busy_or_failed.map(|_| None),
         };
-        tokio::join!(runs, self.keep_reporting(&plan));
+        match ended {
+            Ok(None) => Launch::Overtaken,
+            Ok(Some(Work::Takes(_) | Work::LeavesItsLock(_))) => Launch::Succeeded,
+            Ok(Some(_)) => Launch::Failed,
+            Err(error) => Launch::StoreFailed(error),
+        }
     }
 
     /// A run that is to leave its lock has a link of its own, which fails before the release.
-    fn lock_of_run(&self, slot: &Slot<'_>) -> (Lock, Option<FaultyStore>) {
+    fn lock_of_run(&self, slot: &Slot) -> (Lock, Option<FaultyStore>) {
         let Work::LeavesItsLock(ttl) = self.script.work(slot.time()) else { return (self.lock.clone(), None) };
         let (client, link) = self.world.machine(0);
         (client.lock("x").ttl(secs(ttl)).local_queue(false).build().unwrap(), Some(link))
     }
 
     /// Returns the work, if the attempt was ours.
-    async fn attempt(&self, slot: &Slot<'_>, guard: Guard, own_link: Option<FaultyStore>) -> Result<Option<Work>> {
-        let Ok(attempt) = slot.begin(&guard).await? else { return Ok(None) };
+    async fn attempt(&self, slot: &mut Slot, guard: Guard, own_link: Option<FaultyStore>) -> Result<Option<Work>> {
+        let Some(mut attempt) = begin_if_due(slot, &guard).await? else { return Ok(None) };
         let work = self.script.work(attempt.slot());
         sleep(if let Work::Takes(time) = work { time } else { 2 }).await;
         if work != Work::Crashes {
-            let _ = attempt.end((work == Work::Fails).then_some("no luck"), None, None).await;
+            let _ = attempt
+                .record_end(&if work == Work::Fails { AttemptEnd::failure("no luck") } else { AttemptEnd::default() })
+                .await;
         }
         if let Some(link) = own_link {
             link.fault(Fault::Refuse);

@@ -7,11 +7,15 @@ mod bulk;
 #[cfg(feature = "calendar")]
 mod calendar;
 mod closures;
+#[path = "../common/daemon.rs"]
+mod daemon;
 mod delays;
+mod duplicates;
 mod head_start;
 mod history;
 mod idle;
 mod ignored_options;
+mod incidents;
 mod job;
 #[path = "../leaders/mod.rs"]
 mod leaders;
@@ -20,6 +24,7 @@ mod log;
 mod logs;
 mod lookout;
 mod lookout_changes;
+mod losses;
 mod machine;
 mod misses;
 mod on_alert;
@@ -28,12 +33,14 @@ mod operator;
 mod other_apps;
 mod pages;
 mod random_alerts;
+mod random_daemons;
 mod random_operator;
 mod roster;
 mod shutdown;
 mod stop;
 mod support;
 mod truth;
+mod twins;
 mod warnings;
 #[path = "../common/world.rs"]
 mod world;

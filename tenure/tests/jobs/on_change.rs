@@ -4,13 +4,12 @@ use std::future::pending;
 use std::ops::Range;
 
 use tenure::Client;
+use tenure::internals::job::{Plan, Recipient, Schedule};
 use tenure::job::AlertEvent::{self, Failing, Recovered};
-use tenure::job::internals::{Plan, Recipient, Schedule};
 use tenure::job::{Alert, Job, Run, Started, WorkError};
-use tenure::store::Store;
 use tokio::time::timeout;
 
-use crate::support::{Calls, alerting, fail, minutely, once};
+use crate::support::{Calls, alerting, fail, minutely, notes_of_jobs, once};
 use crate::world::{Fault, Log, World, second, secs, sleep};
 
 const ALWAYS: Range<u64> = 0..u64::MAX;
@@ -120,7 +119,8 @@ async fn a_missed_slot_or_a_crash_opens_an_incident_that_only_a_success_resolves
     sleep(1).await;
     let _machine = start(job, NEVER);
     sleep(100).await;
-    assert_eq!(calls.all()[2..], [(242, Failing), (305, Recovered)]);
+    // A scheduler that has just started can't tell whether an outage has kept the attempt from recording its result.
+    assert_eq!(calls.all()[2..], [(242 + 15, Failing), (305, Recovered)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -260,16 +260,17 @@ async fn a_new_callback_only_hears_of_old_failures_if_no_success_has_followed() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_forgotten_job_leaves_nothing_behind_unless_a_scheduler_keeps_its_incident_open() {
+async fn a_forgotten_job_leaves_nothing_behind_but_its_open_incident() {
     let (world, calls) = (World::new(1), Calls::new());
     let job = watched(minutely(&world.client()), &world, &calls);
     fail(job.clone(), "disk full").await;
     job.forget().await.unwrap();
-    assert_eq!(world.memory.note_store().unwrap().list().await.unwrap(), []);
+    let notes = notes_of_jobs(&world).await;
+    assert!(matches!(&notes[..], [only] if only.ends_with(":condition")), "{notes:?}");
 
     let _machine = start(job.clone(), 60..240);
     sleep(90).await;
     job.forget().await.unwrap();
     sleep(300).await;
-    assert_eq!(calls.all(), [(0, Failing), (65, Failing), (245, Recovered)]);
+    assert_eq!(calls.all(), [(0, Failing), (245, Recovered)]);
 }

@@ -1,9 +1,10 @@
 //! Two applications that schedule a job with the same name.
 
-use tenure::job::internals::{Notice, Plan, Schedule, Scheduler};
+use tenure::internals::job::{Notice, Plan, Schedule};
 use tokio::task::JoinSet;
 
-use crate::support::{history, info};
+use crate::daemon::{self, run_process};
+use crate::support::{history, info, notes_of_jobs};
 use crate::world::{Log, World, secs, sleep};
 
 const HOUR: u64 = 3_600;
@@ -24,26 +25,24 @@ impl Daemon {
         let notices = Log::new();
         let log = notices.clone();
 
-        let mut process = JoinSet::new();
-        process.spawn(async move {
-            let notify = |notice| {
-                log.begin(match notice {
-                    Notice::OtherApp(_) => "warning",
-                    Notice::Conflict { .. } => "alert",
-                    _ => "something else",
-                });
-            };
-            let mut scheduler = Scheduler::new(&plan);
-            loop {
-                let slot = scheduler.due_and_free(notify).await.unwrap();
+        let notify = move |notice| {
+            log.begin(match notice {
+                Notice::OtherApp(_) => "warning",
+                Notice::Conflict { .. } => "alert",
+                Notice::ConflictEnded { .. } => "end",
+                _ => "something else",
+            });
+        };
+        let lock = client.lock("x").build().unwrap();
+        let launch = move |slot| {
+            let lock = lock.clone();
+            async move {
                 sleep(delay).await;
-                let guard = client.lock("x").await.unwrap();
-                if let Ok(attempt) = slot.begin(&guard).await.unwrap() {
-                    attempt.end(None, None, None).await.unwrap();
-                }
-                scheduler.ended(&slot);
+                run_process(&lock, slot, async |_| None).await
             }
-        });
+        };
+        let mut process = JoinSet::new();
+        process.spawn(daemon::Daemon::new(launch).with_notices(notify).follow(plan));
         Self { notices, _process: process }
     }
 }
@@ -125,5 +124,5 @@ async fn a_conflict_outlasts_a_restart_and_is_forgotten_with_its_job() {
     drop(shop);
     let client = world.client();
     client.job("x").forget().await.unwrap();
-    assert_eq!(client.store().note_store().unwrap().list().await.unwrap(), []);
+    assert_eq!(notes_of_jobs(&world).await, [""; 0]);
 }

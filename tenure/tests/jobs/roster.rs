@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tenure::job::internals::{Description, Member, Report};
+use tenure::internals::job::{Description, Member, Report};
 use tenure::job::{MAX_MACHINES, MachineState};
 use tenure::{Client, ErrorKind};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
-use crate::support::once;
+use crate::support::{lose_notes, once};
 use crate::world::{Fault, FaultyStore, Log, World, secs, sleep};
 
 /// The part of `tenure cron` that keeps it listed. Dropping it is a crash.
@@ -83,7 +83,8 @@ async fn each_of_two_hundred_machines_makes_few_requests_and_learns_of_a_dead_on
     sleep(60).await;
     assert_eq!(states(&world).await.iter().filter(|state| state.ends_with(" up")).count(), 200);
 
-    sleep(240).await;
+    // Each of them first copies eight others, one a minute.
+    sleep(480).await;
     let before: Vec<usize> = daemons.iter().map(|daemon| daemon.link.requests()).collect();
     sleep(600).await;
     for (daemon, before) in daemons.iter().zip(before) {
@@ -158,7 +159,8 @@ async fn replacing_twenty_pods_leaves_nothing_behind_and_asks_for_no_alert() {
         daemon.stop().await;
     }
     let notes = notes(&world).await;
-    assert!(matches!(&notes[..], [only] if only.as_str().ends_with(":roster0")), "{notes:?}");
+    let parts: Vec<_> = notes.iter().map(|note| note.as_str().rsplit(':').next().unwrap()).collect();
+    assert_eq!(parts, ["changes", "forgotten", "roster0"], "only the notes that all jobs share");
 }
 
 #[tokio::test(start_paused = true)]
@@ -284,5 +286,48 @@ async fn forgetting_a_host_deletes_any_number_of_jobs_but_none_of_a_running_daem
     let forgotten = client.forget_machine("web1").await.unwrap();
     assert_eq!((forgotten.deleted_jobs.len(), forgotten.kept_jobs), (30, vec!["ship@web1".to_owned()]));
     assert_eq!(jobs(&world).await, ["ship@web1"]);
+    assert_eq!(states(&world).await, ["web1 up"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hosts_that_are_dead_when_the_store_loses_its_data_or_die_with_it_stay_listed() {
+    for dead_for in [0, 300] {
+        let world = World::new(1);
+        let survivor = Daemon::start(&world, host("web1")).await;
+        let _restarted = Daemon::start(&world, host("web2")).await;
+        let mut dead = Vec::new();
+        for description in [host("web3"), host("web4"), pod("pod")] {
+            dead.push(Daemon::start(&world, description).await);
+        }
+        sleep(600).await;
+        drop(dead);
+        sleep(dead_for).await;
+
+        lose_notes(&world, |_| true).await;
+        sleep(240).await;
+        assert_eq!(states(&world).await, ["web1 up", "web2 up", "web3 down", "web4 down"], "{dead_for} s");
+        let unattended = Report::Unattended(&host("web3").host_jobs | &host("web4").host_jobs);
+        assert_eq!(survivor.reports.all().last(), Some(&unattended), "{dead_for} s");
+        if dead_for == 0 {
+            // No lookout has a copy of these.
+            assert_eq!(jobs(&world).await, ["ship@web3", "ship@web4"]);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forgotten_machine_is_not_written_back() {
+    let world = World::new(1);
+    let survivor = Daemon::start(&world, host("web1")).await;
+    let dead = Daemon::start(&world, host("web2")).await;
+    sleep(60).await;
+    drop(dead);
+    sleep(300).await;
+
+    survivor.link.fault(Fault::Refuse);
+    world.client().forget_machine("web2").await.unwrap();
+    lose_notes(&world, |key| key.ends_with(":roster0")).await;
+    survivor.link.fault(Fault::None);
+    sleep(600).await;
     assert_eq!(states(&world).await, ["web1 up"]);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use serde_json::{Value, json};
-use tenure::job::internals::{Requested, request_stop};
+use tenure::internals::job::{Requested, request_stop};
 use tenure::job::{AlertEvent, Job, Outcome, Run, RunResult, Skip, Stopped, WorkError};
 use tenure::store::Note;
 use tenure::{ErrorKind, Key};

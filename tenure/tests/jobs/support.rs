@@ -2,6 +2,7 @@
 
 use futures_util::future::BoxFuture;
 use tenure::job::{Alert, AlertEvent, GapReason, History, Job, JobInfo, Outcome, Run, Skip, WorkError};
+use tenure::store::Store;
 use tenure::{Client, Result};
 use tokio::task::JoinHandle;
 
@@ -42,6 +43,12 @@ pub(crate) async fn info(world: &World) -> JobInfo {
     tokio::spawn(async move { client.jobs().await }).await.unwrap().unwrap().pop().unwrap()
 }
 
+/// The names of the notes, except for those that all jobs share.
+pub(crate) async fn notes_of_jobs(world: &World) -> Vec<String> {
+    let notes = world.client().store().note_store().unwrap().list().await.unwrap();
+    notes.iter().map(|note| note.as_str().to_owned()).filter(|note| !note.starts_with("tenure-job:*:")).collect()
+}
+
 /// Makes an attempt that fails with that cause.
 pub(crate) async fn fail(job: Job, cause: &str) {
     assert!(matches!(job.run_once(async |_| Err(cause.into())).await, Ok(Outcome::Failed(_))));
@@ -56,6 +63,14 @@ pub(crate) async fn history(world: &World) -> History {
 pub(crate) async fn gaps(world: &World) -> Vec<(u64, u64, u64, GapReason)> {
     let gaps = history(world).await.gaps.into_iter().rev();
     gaps.map(|gap| (second(gap.first), second(gap.last), gap.slots.unwrap_or(0), gap.reason)).collect()
+}
+
+/// Deletes the notes that `is_lost` selects by name, as a restart or a careless command would.
+pub(crate) async fn lose_notes(world: &World, is_lost: impl Fn(&str) -> bool) {
+    let notes = world.memory.note_store().unwrap();
+    for key in notes.list().await.unwrap().iter().filter(|key| is_lost(key.as_str())) {
+        notes.remove(key).await.unwrap();
+    }
 }
 
 /// Runs a test with so many seeds, each on a paused clock of its own.

@@ -27,7 +27,7 @@ async fn a_scheduler_warns_once_each_time_that_its_job_vanishes() {
     let _task = schedule(minutely(&world.client()), &Starts::new(), 0);
     for losses in 0..3 {
         sleep(200).await;
-        assert_eq!(warnings.with("history and any pause may be gone").len(), losses);
+        assert_eq!(warnings.with("someone has forgotten it").len(), losses);
         minutely(&world.client()).forget().await.unwrap();
     }
 }

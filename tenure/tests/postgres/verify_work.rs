@@ -2,7 +2,7 @@
 
 use std::future::pending;
 
-use tenure::job::internals::{Requested, request_stop};
+use tenure::internals::job::{Requested, request_stop};
 use tenure::job::{Run, Stopped};
 use tenure::leader::Term;
 use tenure::store::{Postgres, PostgresClient, PostgresError, PostgresTransaction};

@@ -5,8 +5,8 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 
 use crate::checks::{
-    answers, closing, exit, holds, job_bulk, job_changes, job_control, job_restore, jobs, leaders, leases, load, locks,
-    machines, maintenance, outages, owners,
+    answers, closing, exit, holds, job_bulk, job_changes, job_control, job_incidents, job_restore, jobs, leaders,
+    leases, load, locks, machines, maintenance, outages, owners,
 };
 use crate::checks::{
     program, rights, routines, running, semaphores, servers, sharing, slowness, transactions, waiting,
@@ -204,7 +204,7 @@ const KEEPS_NOTES: &Exception = &Exception {
     stores: &[Memory, Sqlite, Postgres, Etcd, Kubernetes, RedisQuorum, PostgresQuorum],
     during: None,
     effect: Effect::NotKept,
-    text: "Jobs are only restored on a single Redis server, Sentinel, Cluster and a ring of Redis servers. The other stores keep jobs on disk or on a majority of servers.",
+    text: "Only tested on a single Redis server, Sentinel, Cluster and a ring of Redis servers. The other stores keep jobs on disk or on a majority of servers.",
 };
 const RING_WAITS_AFTER_RESTART: &Exception = &Exception {
     stores: &[Ring],
@@ -463,6 +463,16 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "Stored output is returned unchanged, survives its attempt's crash, and is deleted by the attempts that replace it, even if they store none.", except RING_SPREADS_JOBS;
             [Once] job_restore::a_scheduler_restores_the_run_and_the_pause_that_a_restart_has_lost:
                 "If the servers restart without their data, a running scheduler writes back its job's latest run and pause, and raises an alert.", except KEEPS_NOTES;
+            [Once] job_restore::a_scheduler_restores_whatever_is_missing_unless_it_was_forgotten:
+                "If any of a job's notes are deleted without `forget`, a running scheduler writes back its latest run and pause. It doesn't bring a forgotten job back.";
+            [Long] job_restore::a_success_during_an_outage_is_recorded_afterwards:
+                "A scheduled run that succeeds during an outage is recorded once the store is back. It isn't repeated, and raises no alert.", except NO_NETWORK;
+            job_incidents::a_slow_attempt_opens_the_incident_and_its_success_resolves_it:
+                "`on_change` hears of an attempt that exceeds `warn_after`, and of its success.", except RING_SPREADS_JOBS;
+            [Long] job_incidents::the_incident_of_a_forgotten_job_or_a_dead_daemon_is_resolved_once:
+                "If a failing job is forgotten, or a daemon dies while it has an incident open, one daemon of the application resolves it.", except RING_SPREADS_JOBS, except FORGETTING_NEEDS_ALL;
+            job_incidents::a_line_with_two_names_is_a_conflict:
+                "If one crontab line runs under two names, both jobs keep running, and are reported as a conflict.", except RING_LISTS_ALL;
             job_changes::a_failing_job_is_reported_once_and_so_is_its_recovery:
                 "Across all machines, `on_change` is called once when a slot has failed for good, and once after the next success.", except RING_SPREADS_JOBS;
             job_changes::a_recovery_never_overtakes_the_report_of_the_failure:
@@ -481,6 +491,10 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "A machine with `--each-host` jobs is listed until it is forgotten. That is refused while it's running, and deletes its jobs unless they're paused.", except RING_LISTS_ALL, except FORGETTING_NEEDS_ALL;
             machines::a_survivor_takes_care_of_the_jobs_of_dead_machines:
                 "The surviving machines watch a dead host's own jobs, and delete those of an ephemeral one. They never delete a paused job, or one of a running host.", except RING_LISTS_ALL, except FORGETTING_NEEDS_ALL;
+            [Once] machines::a_host_that_dies_with_the_stores_data_stays_listed:
+                "If the store loses its data, a surviving daemon lists a dead host and its own jobs again.";
+            machines::two_daemons_with_one_host_name_are_told_apart:
+                "Of two machines with one host name, the younger takes another name until the older has gone. Two daemons on one machine open an incident instead.", except RING_LISTS_ALL, except FORGETTING_NEEDS_ALL;
             machines::a_job_that_no_machine_runs_raises_one_alert:
                 "A job that none of its machines starts raises one alert on the machines that watch it.", except RING_SPREADS_JOBS;
         },

@@ -27,6 +27,8 @@ mod catalog;
 mod checks;
 mod child;
 mod copies;
+#[path = "../common/daemon.rs"]
+mod daemon;
 #[path = "../deployment/mod.rs"]
 mod deployment;
 mod survival;

@@ -102,7 +102,7 @@ async fn the_request_that_reconnects_to_an_evicting_server_is_refused_and_a_stan
     assert_eq!(holders(&store, "a").await, []);
 
     let election = client.leader("leader");
-    let campaign = tenure::leader::internals::Campaign::new(&election, &[]).unwrap();
+    let campaign = tenure::internals::Campaign::new(&election, &[]).unwrap();
     let mut warning = None;
     let won = campaign.win(|error| {
         warning = Some(error.clone());

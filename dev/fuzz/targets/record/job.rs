@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use siphasher::sip128::SipHasher13;
-use tenure::job::internals::{Plan, Schedule};
+use tenure::internals::job::{Plan, Schedule};
 use tenure::store::{Memory, Note, Store};
 use tenure::{Client, Key};
 

@@ -3,6 +3,11 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+/// Where this user keeps tenure's data between runs.
+pub(crate) fn state_folder() -> Option<PathBuf> {
+    folder(std::env::var_os("XDG_STATE_HOME"), std::env::var_os("HOME"), ".local/state")
+}
+
 /// Returns `named/tenure`, falling back to `home/usual/tenure`. Relative paths are ignored, as the XDG specification
 /// requires.
 pub(super) fn folder(named: Option<OsString>, home: Option<OsString>, usual: &str) -> Option<PathBuf> {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use tenure::ErrorKind;
 
-use super::folders::folder;
+use super::folders::state_folder;
 use super::paths::sqlite_path;
 use super::url::encoded;
 use crate::shared::exit::{Failure, Result, STORE};
@@ -18,7 +18,7 @@ pub(super) fn expand(store: &str) -> Result<String> {
         return Ok(store.to_owned());
     }
 
-    let Some(folder) = folder(std::env::var_os("XDG_STATE_HOME"), std::env::var_os("HOME"), ".local/state") else {
+    let Some(folder) = state_folder() else {
         return Err(Failure::usage("the store `local` needs an absolute path in HOME. Set it, or use sqlite:PATH"));
     };
     let path = folder.join("locks.db");

@@ -17,4 +17,5 @@ pub(crate) mod pin;
 mod url;
 
 pub(crate) use self::choice::{StoreChoice, not_configured, open_without_creating};
+pub(crate) use self::folders::state_folder;
 pub(crate) use self::name::{StoreName, without_password};

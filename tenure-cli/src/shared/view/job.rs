@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 use tenure::Fence;
-use tenure::job::internals::{Log, Schedule};
+use tenure::internals::job::{Log, Schedule};
 use tenure::job::{Gap, History, JobInfo, PauseInfo, RunInfo, RunResult, Source, Stopped};
 
 use crate::shared::clock::{ms, timestamp};
@@ -29,6 +29,7 @@ pub(crate) struct JobJson {
     blocked: bool,
     keeps_missing_slots: bool,
     conflicting_apps: Vec<String>,
+    duplicates: Vec<String>,
     paused: Option<PauseJson>,
     retry_pending: bool,
     read_at: String,
@@ -121,6 +122,7 @@ impl From<&JobInfo> for JobJson {
             blocked: job.blocked,
             keeps_missing_slots: job.keeps_missing_slots,
             conflicting_apps: job.conflicting_apps.clone(),
+            duplicates: job.duplicates.clone(),
             paused: job.paused.as_ref().map(PauseJson::from),
             retry_pending: job.retry_pending,
             read_at: timestamp(job.read_at),

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use clap_complete::engine::ArgValueCandidates;
-use tenure::job::internals::{break_with_cause, fence_of_holding_attempt};
+use tenure::internals::job::{break_with_cause, fence_of_holding_attempt};
 use tenure::{Client, Fence};
 
 use crate::shared::confirm::confirm;

@@ -1,26 +1,28 @@
 //! The daemon's lifecycle: connect, schedule the jobs, reload on HUP, and stop on TERM.
 
 use std::cell::RefCell;
+use std::future::pending;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
+use futures_util::future::LocalBoxFuture;
 use nix::sys::signal::Signal;
 use tenure::Client;
-use tenure::internals::{Layout, opened_after_outage};
-use tenure::job::internals::longest_outage;
+use tenure::internals::Layout;
+use tenure::internals::job::{Closer, longest_outage};
+use tenure::job::Alert;
 use tokio::sync::watch;
 
-use super::alerts::Alerts;
-use super::crontab::{self, Crontab};
+use super::alerts::{Alerts, Topic, outage_marker};
+use super::crontab;
 use super::jobs::Jobs;
+use super::launcher::Runs;
 use super::lines::{Lines, own_tags};
 use super::listing::Listing;
 use super::log::Log;
 use super::reload::{self, Reloader};
-use super::reload_socket::{Request, Socket};
+use super::reload_socket::Socket;
 use super::runner::Runner;
 use super::signals::{self, Received, Signals};
 use super::{Cron, generic_names, lookouts, withheld};
@@ -75,152 +77,180 @@ pub(super) async fn run(options: &Cron, root: &clap::Command, store_option: Opti
         url_in_crontab: crontab.store_url(),
     };
 
-    let end = serve(options, crontab, reloader, &log, socket, &mut signals, out).await;
+    let alerts = Alerts::new(&resolved_store, &log);
+    let daemon = Daemon { options, log: &log, alerts: &alerts, reloader, socket: Some(socket), signals };
+    let end = tokio::select! {
+        biased;
+        end = daemon.serve(Lines::new(crontab, &tags), out) => end,
+        never = alerts.serve() => never,
+    };
     log.finish().await;
     end
 }
 
-/// Connects to the store, then runs the jobs. Both phases handle reloads and shutdown.
-async fn serve(
-    options: &Cron,
-    crontab: Crontab,
-    mut reloader: Reloader<'_>,
-    log: &Log,
-    socket: Socket,
-    signals: &mut Signals,
-    out: Output,
-) -> Result<()> {
-    let store = reloader.resolved_store;
-    if let Some(warning) = folder::warning(store) {
-        log.event("folder-kept", &warning);
-    }
-    let lines = RefCell::new(Rc::new(Lines::new(crontab, reloader.tags)));
+struct Daemon<'a> {
+    options: &'a Cron,
+    log: &'a Log,
+    alerts: &'a Alerts<'a>,
+    reloader: Reloader<'a>,
+    /// `None` once we're stopping. Our successor may start during the grace period, and needs it.
+    socket: Option<Socket>,
+    signals: Signals,
+}
 
-    // Phase one: wait for the store. There are no schedulers yet, so we raise the alerts for a long outage here.
-    let startup_alerts = Alerts::new(store, log);
-    let mut startup_hooks = FuturesUnordered::new();
-    let started_at = clock::now();
-    let (failure_sender, mut last_failure) = watch::channel(String::new());
-    let connect = async || {
-        let client = store.open_for_cron().await?;
-        let loaded = lines.borrow().clone();
-        let restored = withheld::restore_known_jobs(&client, &loaded).await?;
-        withheld::refuse_if_nothing_is_left(&restored, store, log).await?;
-        generic_names::refuse_if_new(&client, &restored).await?;
-        let has_reloaded_meanwhile = !Rc::ptr_eq(&loaded, &lines.borrow());
-        if !has_reloaded_meanwhile {
-            lines.replace(Rc::new(restored));
+impl Daemon<'_> {
+    /// Connects to the store, then runs the jobs. Both phases handle reloads and shutdown.
+    async fn serve(mut self, lines: Lines, out: Output) -> Result<()> {
+        if let Some(warning) = folder::warning(self.reloader.resolved_store) {
+            self.log.event("folder-kept", &warning);
         }
-        Ok(client)
-    };
-    let mut opening = pin!(open(connect, log, &failure_sender, out));
-    let client = loop {
+        let lines = RefCell::new(Rc::new(lines));
+        let Some(client) = self.wait_for_store(&lines, out).await? else { return Ok(()) };
+        for job in lines.borrow().own.iter().filter(|job| outage_marker(job).exists()) {
+            self.alerts.resolve_inherited_outage(job);
+        }
+        self.alerts.withdraw_topic(Topic::Outage);
+
+        let end_of_grace = self.run_jobs(&client, lines.into_inner()).await;
+        // Closing withdraws in-flight requests, so that no lock is left behind.
+        clock::timeout(LAST_REQUEST_LIMIT, client.close()).await;
         tokio::select! {
-            client = &mut opening => break client?,
-            Ok(()) = last_failure.changed() => {
-                for job in &lines.borrow().own {
-                    let down_for = clock::now() - started_at;
-                    let tolerated_outage = longest_outage(&job.schedule, clock::wall());
-                    if down_for >= tolerated_outage {
-                        // Repeated calls raise only one alert for each hook.
-                        startup_alerts.raise_outage(job.clone(), &last_failure.borrow());
-                    }
-                }
-                startup_hooks.extend(startup_alerts.take_futures());
+            () = self.log.until_reader_has_caught_up() => {}
+            () = clock::sleep_until(end_of_grace) => {}
+            () = self.signals.until_interrupt(self.log) => {}
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if we're told to stop. There are no schedulers yet, so we raise the alerts for a long outage here.
+    async fn wait_for_store(&mut self, lines: &RefCell<Rc<Lines>>, out: Output) -> Result<Option<Client>> {
+        let Self { log, alerts, .. } = *self;
+        let store = self.reloader.resolved_store;
+        let connect = async || {
+            let client = store.open_for_cron().await?;
+            let loaded = lines.borrow().clone();
+            let restored = withheld::restore_known_jobs(&client, &loaded).await?;
+            withheld::refuse_if_nothing_is_left(&client, &restored, alerts, log).await?;
+            generic_names::refuse_if_new(&client, &restored).await?;
+            let has_reloaded_meanwhile = !Rc::ptr_eq(&loaded, &lines.borrow());
+            if !has_reloaded_meanwhile {
+                lines.replace(Rc::new(restored));
             }
-            Some(()) = startup_hooks.next() => {}
-            order = next_order(signals, &socket, log) => match order {
-                Order::Reload(request) => {
-                    if let Some(reloaded) = reloader.reload(request) {
-                        lines.replace(reloaded);
+            Ok(client)
+        };
+
+        let started_at = clock::now();
+        let (failure_sender, mut last_failure) = watch::channel(String::new());
+        let mut opening = pin!(open(connect, log, &failure_sender, out));
+        loop {
+            tokio::select! {
+                client = &mut opening => return client.map(Some),
+                Ok(()) = last_failure.changed() => {
+                    for job in &lines.borrow().own {
+                        if clock::now() - started_at >= longest_outage(&job.schedule, clock::wall()) {
+                            // Repeated calls raise only one alert for each hook.
+                            alerts.raise_outage(job, Topic::Outage, &last_failure.borrow());
+                        }
                     }
                 }
-                Order::Stop => return Ok(()),
-            },
+                reloaded = self.next_reload() => {
+                    let Some(reloaded) = reloaded else { return Ok(None) };
+                    lines.replace(reloaded);
+                }
+            }
         }
-    };
+    }
 
-    // Phase two: run the jobs.
-    let lines = lines.borrow().clone();
-    let is_postgres = matches!(Layout::of(store.url()), Ok(Layout::Postgres(_)));
-    let parallel = options.parallel.unwrap_or(if is_postgres { PARALLEL_ON_POSTGRES } else { PARALLEL });
-    let runner = Runner::new(client.clone(), store, log, parallel);
-    let job_count = lines.summary();
-    let file = options.file().display();
-    log.event("started", &format!("keeping {job_count} of {file} on {}", store.name().place()));
-    withheld::report(&lines, &runner.alerts, log);
+    /// Runs the jobs until we're told to stop, and their last runs have ended. Returns when the grace period ends.
+    async fn run_jobs(&mut self, client: &Client, mut loaded: Rc<Lines>) -> Instant {
+        let Self { options, log, alerts, .. } = *self;
+        let store = self.reloader.resolved_store;
+        let is_postgres = matches!(Layout::of(store.url()), Ok(Layout::Postgres(_)));
+        let parallel = options.parallel.unwrap_or(if is_postgres { PARALLEL_ON_POSTGRES } else { PARALLEL });
+        let runner = Runner::new(client.clone(), log, alerts, Runs::new(store, log, parallel));
+        let file = options.file().display();
+        log.event("started", &format!("keeping {} of {file} on {}", loaded.summary(), store.name().place()));
+        withheld::report(&loaded, alerts, log);
 
-    let mut scheduled_jobs = Jobs::new(&runner);
-    let listing = Listing::new(&runner, options, reloader.tags);
-    let load = |lines: Rc<Lines>, jobs: &mut Jobs<'_>| {
-        jobs.replace(&lines);
-        listing.load(&lines);
-        watch_other_machines(&runner, &listing, lines).boxed_local()
-    };
-    let mut lookouts = load(lines, &mut scheduled_jobs);
-    let mut member = listing.new_member();
-    let mut heartbeats = listing.keep(&mut member).boxed_local();
-    loop {
-        tokio::select! {
+        let listing = Listing::new(&runner, options, self.reloader.tags, loaded.clone());
+        let mut host_name = listing.host_name.subscribe();
+        let mut member = listing.new_member();
+        let mut jobs = Jobs::new(&runner);
+        let mut background: LocalBoxFuture<!> = Box::pin(async {
+            tokio::select! {
+                biased;
+                never = listing.keep(&mut member) => never,
+                never = alerts.incidents.keep_listed(client) => never,
+                never = resolve_orphans(&runner, &listing, options) => never,
+            }
+        });
+        loop {
+            let lines = listing.load(&loaded);
+            jobs.replace(&lines);
+            let run_and_watch = async { tokio::join!(jobs.drive(), watch_other_machines(&runner, &listing, lines)) };
+            tokio::select! {
+                biased;
+                reloaded = self.next_reload() => {
+                    let Some(reloaded) = reloaded else { break };
+                    alerts.withdraw_topic(Topic::Withheld);
+                    loaded = reloaded;
+                }
+                Ok(()) = host_name.changed() => {}
+                ((), never) = run_and_watch => never,
+                never = &mut background => never,
+            }
+        }
+
+        self.socket = None;
+        listing.begin_stop();
+        let end_of_grace = tokio::select! {
             biased;
-            order = next_order(signals, &socket, log) => match order {
-                Order::Reload(request) => {
-                    if let Some(reloaded) = reloader.reload(request) {
-                        lookouts = load(reloaded, &mut scheduled_jobs);
-                    }
-                }
-                Order::Stop => break,
-            },
-            never = scheduled_jobs.drive_forever() => never,
-            never = &mut heartbeats => never,
-            never = &mut lookouts => never,
-            // Hooks from the first phase may still be running.
-            Some(()) = startup_hooks.next() => {}
+            end_of_grace = stop(jobs, options.grace, log, &mut self.signals) => end_of_grace,
+            never = background => never,
+        };
+        listing.leave(&mut member).await;
+        end_of_grace
+    }
+
+    /// Waits for a reload that succeeds, and returns its lines. Returns `None` if we're told to stop. Cancel safe.
+    async fn next_reload(&mut self) -> Option<Rc<Lines>> {
+        let socket = self.socket.as_ref()?;
+        loop {
+            // There's a request if `tenure cron --reload` is waiting for a reply.
+            let request = tokio::select! {
+                received = self.signals.next(self.log) => match received {
+                    Received::Reload => None,
+                    Received::Stop(_) => return None,
+                },
+                request = socket.next() => Some(request),
+            };
+            if let Some(lines) = self.reloader.reload(request) {
+                return Some(lines);
+            }
         }
     }
+}
 
-    // Our successor may start during the grace period, and needs the socket.
-    drop(socket);
-    drop(lookouts);
-    listing.begin_stop();
-    let end_of_grace = tokio::select! {
-        biased;
-        end_of_grace = stop(scheduled_jobs, options.grace, log, signals) => end_of_grace,
-        never = heartbeats => never,
-    };
-    listing.leave(&mut member).await;
-    // Closing withdraws in-flight requests, so that no lock is left behind.
-    clock::timeout(LAST_REQUEST_LIMIT, client.close()).await;
-
-    tokio::select! {
-        () = log.until_reader_has_caught_up() => {}
-        () = clock::sleep_until(end_of_grace) => {}
-        () = signals.until_interrupt(log) => {}
+/// Resolves the application's incidents that nobody else would, such as those of forgotten jobs. Only the daemon's own
+/// hook can, because their lines may be gone.
+async fn resolve_orphans(runner: &Runner<'_>, listing: &Listing<'_>, options: &Cron) -> ! {
+    if options.on_change.is_none() {
+        pending::<!>().await;
     }
-    Ok(())
+
+    let is_own_app = |app: Option<&str>| listing.lines().all().any(|job| job.app.as_deref() == app);
+    let report = async |change: &Alert| {
+        let lines = listing.lines();
+        let Some(line) = lines.all().next() else { return false };
+        runner.alerts.report_change(&lines.stand_in(line, &change.job), change).await
+    };
+    Closer::default().run(&runner.client, is_own_app, report).await
 }
 
 /// The crontab's background work besides its own jobs. Runs until a reload replaces it.
 async fn watch_other_machines(runner: &Runner<'_>, listing: &Listing<'_>, lines: Rc<Lines>) -> ! {
     generic_names::mark_as_in_use(&runner.client, &lines).await;
     lookouts::watch_jobs(runner, lines, listing.unattended.subscribe()).await
-}
-
-/// A command from the operator, sent as a signal or through the socket.
-enum Order {
-    /// `Some` if `tenure cron --reload` is waiting for a reply, and `None` for a signal.
-    Reload(Option<Request>),
-    Stop,
-}
-
-async fn next_order(signals: &mut Signals, socket: &Socket, log: &Log) -> Order {
-    tokio::select! {
-        received = signals.next(log) => match received {
-            Received::Reload => Order::Reload(None),
-            Received::Stop(_) => Order::Stop,
-        },
-        request = socket.next() => Order::Reload(Some(request)),
-    }
 }
 
 /// Opens the store with `connect`, reports startup to systemd, and keeps retrying while the store is down.
@@ -250,11 +280,7 @@ async fn open(
     loop {
         clock::sleep(RECONNECT_DELAY).await;
         match connect().await {
-            Ok(client) => {
-                // The outage may have cut off runs on other machines, which need time to store their results.
-                opened_after_outage(&client);
-                return Ok(client);
-            }
+            Ok(client) => return Ok(client),
             Err(failure) if failure.is_transient => {
                 failures.send_replace(failure.message);
             }
@@ -277,7 +303,7 @@ async fn stop(mut jobs: Jobs<'_>, grace: Duration, log: &Log, signals: &mut Sign
     for (time_before_signal, signal) in [(grace, Signal::SIGTERM), (KILL_DELAY, Signal::SIGKILL)] {
         tokio::select! {
             biased;
-            () = jobs.drive() => return end_of_grace,
+            () = jobs.finish() => return end_of_grace,
             () = clock::sleep(time_before_signal) => {}
             // Only INT shortens the wait. A second TERM does not, because timeout(1) sends each signal twice.
             () = signals.until_interrupt(log) => {}
@@ -287,6 +313,6 @@ async fn stop(mut jobs: Jobs<'_>, grace: Duration, log: &Log, signals: &mut Sign
     }
 
     // The runs need some time to record that they were killed, and to release their locks.
-    clock::timeout(KILL_DELAY, jobs.drive()).await;
+    clock::timeout(KILL_DELAY, jobs.finish()).await;
     end_of_grace
 }

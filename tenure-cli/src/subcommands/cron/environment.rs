@@ -11,6 +11,7 @@ use nix::unistd::{Uid, User};
 use super::crontab::{DEFAULT_SHELL, Job};
 use super::reload_socket;
 use crate::shared::home::advice_if_inherited;
+use crate::shared::identity;
 use crate::shared::process::{folder, systemd};
 use crate::shared::store::{StoreChoice, kubernetes, op_timeout, pin};
 
@@ -134,8 +135,9 @@ fn set_variables(run: &mut Command, job: &Job, store: &StoreChoice) -> String {
             // The daemon has checked that this is the same store, but the crontab's path may be relative, and so refer
             // to a different file in each release. Give the command our absolute URL.
             to_restore.insert(name, ForCommand::Value(url_for_command.as_ref().unwrap_or(&url)));
-        } else if chooses_store(name) || (uses_kubeconfig && may_change_login(name)) {
-            // This could change `tenure run`'s store or credentials, so only the command gets it.
+        } else if chooses_store(name) || name == identity::HOST_VARIABLE || (uses_kubeconfig && may_change_login(name))
+        {
+            // This could change `tenure run`'s store, credentials or host name, so only the command gets it.
             to_restore.insert(name, ForCommand::Value(value));
         } else {
             run.env(name, value);

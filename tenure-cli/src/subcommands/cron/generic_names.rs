@@ -4,7 +4,7 @@
 //! store, so it can't always tell, and then assumes that a fleet depends on the file.
 
 use tenure::Client;
-use tenure::job::internals::{is_file_in_use, mark_file_in_use};
+use tenure::internals::job::{is_file_in_use, mark_file_in_use};
 
 use super::lines::Lines;
 use crate::shared::exit::{Failure, Result};

@@ -9,7 +9,8 @@ use nix::sys::signal::Signal;
 use tokio::sync::watch;
 
 use super::lines::Lines;
-use super::runner::{LatestLine, Runner, reload_zones};
+use super::runner::{LatestLine, Runner};
+use super::zone;
 
 pub(super) struct Jobs<'a> {
     runner: &'a Runner<'a>,
@@ -21,8 +22,6 @@ pub(super) struct Jobs<'a> {
     job_futures: FuturesUnordered<LocalBoxFuture<'a, String>>,
     /// Each checks whether any of the jobs that a reload removed were paused.
     pause_checks: FuturesUnordered<LocalBoxFuture<'a, ()>>,
-    /// Each reports alerts, and runs `--on-failure` for them.
-    hooks: FuturesUnordered<LocalBoxFuture<'a, ()>>,
 }
 
 impl<'a> Jobs<'a> {
@@ -32,7 +31,6 @@ impl<'a> Jobs<'a> {
             line_senders: BTreeMap::new(),
             job_futures: FuturesUnordered::new(),
             pause_checks: FuturesUnordered::new(),
-            hooks: FuturesUnordered::new(),
         }
     }
 
@@ -41,7 +39,7 @@ impl<'a> Jobs<'a> {
     /// Runs in progress are unaffected.
     pub(super) fn replace(&mut self, lines: &Lines) {
         // A reload also picks up an update of the system's time zone data.
-        reload_zones();
+        zone::reload_data();
 
         let mut jobs_by_name: BTreeMap<String, _> =
             lines.own.iter().map(|job| (job.name.clone(), job.clone())).collect();
@@ -51,6 +49,7 @@ impl<'a> Jobs<'a> {
             // Report each removal only once. The channel is empty if an earlier reload already removed the job.
             if new_line.is_none()
                 && let Some(old_line) = &*line_sender.borrow()
+                && !lines.own.iter().any(|job| job.namesake.as_ref().is_some_and(|namesake| namesake.name() == name))
             {
                 if lines.others.iter().any(|line| line.name == *name && !line.options.placement.is_each_host) {
                     self.runner.log.job_event("moved", name, &format!("{name} now only runs on other machines"));
@@ -66,7 +65,11 @@ impl<'a> Jobs<'a> {
         for (name, job) in jobs_by_name {
             let (line_sender, latest_line) = watch::channel(Some(job));
             self.line_senders.insert(name.clone(), line_sender);
-            let future = self.runner.run_job(latest_line).map(|()| name);
+            let runner = self.runner;
+            let future = async move {
+                runner.run_job(&name, latest_line).await;
+                name
+            };
             self.job_futures.push(future.boxed_local());
         }
     }
@@ -86,40 +89,29 @@ impl<'a> Jobs<'a> {
         for line_sender in self.line_senders.values() {
             line_sender.send_replace(None);
         }
-        self.runner.count_runs()
+        self.runner.runs.count()
     }
 
     pub(super) fn signal_runs(&self, signal: Signal) {
-        self.runner.signal_runs(signal);
+        self.runner.runs.signal(signal);
     }
 
-    /// Like [`drive`](Self::drive), but keeps waiting for alerts if this machine has no jobs of its own.
-    pub(super) async fn drive_forever(&mut self) -> ! {
-        loop {
-            self.drive().await;
-            self.runner.alerts.added.notified().await;
-        }
-    }
-
-    /// Polls the jobs, pause checks and hooks until none are left. Cancel safe.
+    /// Polls the jobs and pause checks until none are left. Cancel safe.
     pub(super) async fn drive(&mut self) {
-        loop {
-            for hook in self.runner.alerts.take_futures() {
-                self.hooks.push(hook.boxed_local());
-            }
-            if self.job_futures.is_empty() && self.pause_checks.is_empty() && self.hooks.is_empty() {
-                return;
-            }
-
+        while !self.job_futures.is_empty() || !self.pause_checks.is_empty() {
             tokio::select! {
                 Some(name) = self.job_futures.next() => {
                     self.line_senders.remove(&name);
                 }
                 Some(()) = self.pause_checks.next() => {}
-                Some(()) = self.hooks.next() => {}
-                () = self.runner.alerts.added.notified() => {}
-                () = self.runner.probe_outage() => {}
+                () = self.runner.outage.probe(&self.runner.client) => {}
             }
         }
+    }
+
+    /// Like [`drive`](Self::drive), and then waits for the last hooks.
+    pub(super) async fn finish(&mut self) {
+        self.drive().await;
+        self.runner.alerts.until_finished().await;
     }
 }

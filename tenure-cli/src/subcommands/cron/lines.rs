@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use super::Cron;
-use super::crontab::{Crontab, Identity, Job, Options, parse_tag};
+use super::crontab::{Crontab, Identity, Job, Namesake, Options, parse_tag};
 use crate::shared::exit::{Failure, Result};
 use crate::shared::output::{count, excerpt};
 
@@ -32,6 +32,16 @@ pub(super) fn own_tags(cron: &Cron) -> Result<Vec<String>> {
         )));
     }
     Ok(tags.into_iter().collect())
+}
+
+/// The name that this machine's `--each-host` jobs run under.
+#[derive(Clone, PartialEq)]
+pub(super) enum HostName {
+    Plain,
+    /// Another machine has had the plain name for longer.
+    Alias(String),
+    /// The plain name, after a time under this alias.
+    Regained(String),
 }
 
 #[derive(Clone)]
@@ -62,6 +72,23 @@ impl Lines {
         if self.is_for_this_machine(&job) { self.own.push(job) } else { self.others.push(job) }
     }
 
+    /// The lines with the `--each-host` jobs renamed for this machine's current host name.
+    pub(super) fn under(&self, name: &HostName) -> Self {
+        let mut lines = self.clone();
+        for job in lines.own.iter_mut().filter(|job| job.options.placement.is_each_host) {
+            let with_alias = |alias: &str| format!("{}@{alias}", job.name_without_host().unwrap_or_default());
+            let (name, namesake) = match name {
+                HostName::Plain => continue,
+                HostName::Alias(alias) => (with_alias(alias), Namesake::Elder(job.name.clone())),
+                HostName::Regained(alias) => (job.name.clone(), Namesake::Former(with_alias(alias))),
+            };
+            let mut renamed = job.renamed(&name);
+            renamed.namesake = Some(namesake);
+            *job = Rc::new(renamed);
+        }
+        lines
+    }
+
     pub(super) fn is_for_this_machine(&self, job: &Job) -> bool {
         job.options.placement.matches(&self.identity.host, &self.tags)
     }
@@ -85,6 +112,7 @@ impl Lines {
     /// It only has the daemon's hooks, because the line's own may need something that only its machines have.
     pub(super) fn stand_in(&self, line: &Job, name: &str) -> Rc<Job> {
         let mut job = line.renamed(name);
+        job.namesake = None;
         job.options = self.daemon_options.clone();
         job.options.attempts = line.options.attempts;
         job.options.late = line.options.late;
@@ -96,7 +124,9 @@ impl Lines {
         let (line_name, _host) = name.rsplit_once('@')?;
         let is_its_line = |line: &&Rc<Job>| line.name_without_host() == Some(line_name);
         if let Some(line) = self.own.iter().find(is_its_line) {
-            return Some(Rc::new(line.renamed(name)));
+            let mut job = line.renamed(name);
+            job.namesake = None;
+            return Some(Rc::new(job));
         }
         // That host may have another crontab. Any line will do then, as the lookout goes by the stored schedule.
         let line = self.others.iter().find(is_its_line).or_else(|| self.all().next())?;

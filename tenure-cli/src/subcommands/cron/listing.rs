@@ -1,19 +1,25 @@
 //! Keeps this daemon on the list that `tenure machines` shows. The library's `Member` does the work.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::sys::signal::kill;
 use nix::unistd::Pid;
-use tenure::job::internals::{Description, Member, Report};
+use tenure::internals::job::{Description, Member, Report};
+use tenure::internals::set_host_name;
+use tenure::job::AlertReason;
 use tokio::sync::watch;
 
 use super::Cron;
-use super::lines::Lines;
+use super::alerts::Topic;
+use super::lines::{HostName, Lines};
 use super::runner::Runner;
-use crate::shared::clock;
+use crate::shared::hook::HookEvent;
 use crate::shared::store::op_timeout;
+use crate::shared::{clock, identity};
 
 /// An unresponsive store delays our exit by `--op-timeout`, but no longer than this.
 const EXIT_LIMIT: Duration = Duration::from_secs(10);
@@ -22,39 +28,67 @@ const CLEAN_UP_LIMIT: Duration = Duration::from_secs(20);
 
 pub(super) struct Listing<'a> {
     runner: &'a Runner<'a>,
+    options: &'a Cron,
+    tags: &'a [String],
     description: watch::Sender<Description>,
+    lines: RefCell<Rc<Lines>>,
     /// The `--each-host` jobs of machines that are absent.
     pub(super) unattended: watch::Sender<BTreeSet<String>>,
+    /// When this changes, the daemon has to load its lines again.
+    pub(super) host_name: watch::Sender<HostName>,
 }
 
 impl<'a> Listing<'a> {
-    pub(super) fn new(runner: &'a Runner<'a>, options: &Cron, tags: &[String]) -> Self {
+    pub(super) fn new(runner: &'a Runner<'a>, options: &'a Cron, tags: &'a [String], lines: Rc<Lines>) -> Self {
         let description = Description {
             // The directory may change with each release.
             file: options.file().file_name().unwrap_or_default().to_string_lossy().into_owned(),
-            tags: tags.to_vec(),
-            is_ephemeral: options.ephemeral,
+            boot: identity::boot(),
             ..Description::default()
         };
-        Self { runner, description: watch::Sender::new(description), unattended: watch::Sender::default() }
+        Self {
+            runner,
+            options,
+            tags,
+            description: watch::Sender::new(description),
+            lines: RefCell::new(lines),
+            unattended: watch::Sender::default(),
+            host_name: watch::Sender::new(HostName::Plain),
+        }
     }
 
     pub(super) fn new_member(&self) -> Member {
         Member::new(&self.runner.client, is_other_process)
     }
 
-    pub(super) fn load(&self, lines: &Lines) {
+    pub(super) fn lines(&self) -> Rc<Lines> {
+        self.lines.borrow().clone()
+    }
+
+    /// Describes the machine with the lines of its crontab, and returns them under its current host name.
+    pub(super) fn load(&self, loaded: &Lines) -> Rc<Lines> {
+        let name = self.host_name.borrow().clone();
+        let lines = Rc::new(loaded.under(&name));
+        let plain = lines.identity.host.clone();
+        let (host, plain_host) = if let HostName::Alias(alias) = name { (alias, Some(plain)) } else { (plain, None) };
+        set_host_name(&host);
+
         let host_jobs = lines.own.iter().filter(|job| job.options.placement.is_each_host);
         self.description.send_modify(|description| {
-            description.host = lines.identity.host.clone();
-            description.app = lines.identity.app.clone();
-            description.crontab_digest = lines.identity.digest.clone();
             // An ephemeral machine has to delete a job even if its line was removed before the next heartbeat.
-            if !description.is_ephemeral {
+            if !description.is_ephemeral || description.host != host {
                 description.host_jobs.clear();
             }
             description.host_jobs.extend(host_jobs.map(|job| job.name.clone()));
+            description.is_ephemeral = self.options.ephemeral || plain_host.is_some();
+            description.tags = self.tags.iter().chain(&plain_host).cloned().collect();
+            description.host = host;
+            description.plain_host = plain_host;
+            description.app = lines.identity.app.clone();
+            description.crontab_digest = lines.identity.digest.clone();
         });
+        self.lines.replace(lines.clone());
+        lines
     }
 
     pub(super) fn begin_stop(&self) {
@@ -69,7 +103,7 @@ impl<'a> Listing<'a> {
     }
 
     async fn follow_runs(&self) -> ! {
-        let mut running = self.runner.attempting.subscribe();
+        let mut running = self.runner.runs.attempting.subscribe();
         loop {
             let names = running.borrow_and_update().iter().cloned().collect();
             self.description.send_modify(|description| description.running = names);
@@ -94,6 +128,51 @@ impl<'a> Listing<'a> {
             Report::Unattended(names) => {
                 self.unattended.send_replace(names);
             }
+            Report::UncleanExit => {
+                for job in &self.lines().own {
+                    self.runner.alerts.resolve_inherited_outage(job);
+                }
+            }
+            Report::SharedName(pid) => self.report_shared_name(pid),
+            Report::NameIsOurs => self.runner.alerts.withdraw_topic(Topic::SameHost),
+            Report::Rename(alias) => {
+                let message = format!(
+                    "another machine has had the host name {} for longer, so this one runs its --each-host lines as {alias} \
+                     until that machine is gone. If both are meant to stay, give each its own --hostname",
+                    identity::host()
+                );
+                log.event("host-renamed", &message);
+                self.host_name.send_replace(HostName::Alias(alias));
+            }
+            Report::NameIsFree => {
+                let HostName::Alias(alias) = self.host_name.borrow().clone() else { return };
+                let plain = self.options.host();
+                log.event(
+                    "host-renamed",
+                    &format!("the other machine named {plain} is gone, so this one takes the name back"),
+                );
+                self.host_name.send_replace(HostName::Regained(alias));
+            }
+        }
+    }
+
+    fn report_shared_name(&self, pid: u32) {
+        let host = identity::host();
+        let cause = format!(
+            "another `tenure cron` (process {pid}) also has the host name {host}, so each slot of an --each-host line runs \
+             in only one of the two. Stop one of them, or give each its own --hostname"
+        );
+        self.runner.log.event("same-host", &cause);
+
+        let alerts = self.runner.alerts;
+        let mut told = BTreeSet::new();
+        for job in self.lines().own.iter().filter(|job| job.options.placement.is_each_host) {
+            alerts.open(job, Topic::SameHost, format!("tenure:host:{host}"), AlertReason::SameHost, &cause);
+            if told.insert(job.options.on_failure.clone()) {
+                let event =
+                    HookEvent::of_daemon(AlertReason::SameHost, clock::wall(), job.options.attempts, cause.clone());
+                alerts.raise_unrecorded(job.clone(), event);
+            }
         }
     }
 
@@ -101,7 +180,12 @@ impl<'a> Listing<'a> {
     pub(super) async fn leave(&self, member: &mut Member) {
         let description = self.description.borrow().clone();
         let limit = op_timeout::given_or(op_timeout::DEFAULT).min(EXIT_LIMIT);
-        if let Some(Ok(true)) = clock::timeout(limit, member.record_exit(&description)).await {
+        let record_exit = async {
+            // Our successor resolves these unless it finds them too. If the store is down, it sees no clean exit instead.
+            self.runner.alerts.incidents.update_list(&self.runner.client).await?;
+            member.record_exit(&description).await
+        };
+        if let Some(Ok(true)) = clock::timeout(limit, record_exit).await {
             clock::timeout(CLEAN_UP_LIMIT, member.clean_up(&description)).await;
         }
     }

@@ -1,15 +1,17 @@
 //! Raises the alerts of jobs whose own machines can't, because they're gone or have never existed.
 //!
-//! That covers the `--on` lines for other machines, and the `--each-host` jobs of machines that are absent.
+//! That covers the `--on` lines for other machines, the `--each-host` jobs of machines that are absent, and our own from
+//! when we had other tags.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, abortable, join_all};
 use futures_util::stream::FuturesUnordered;
-use tenure::job::internals::{IfMissing, Lookout};
+use tenure::internals::job::{IfMissing, Lookout, Plan};
 use tenure::job::{MAX_MACHINES, MachineInfo};
 use tokio::sync::watch;
 
@@ -31,11 +33,13 @@ pub(super) async fn watch_jobs(
     lines: Rc<Lines>,
     unattended: watch::Receiver<BTreeSet<String>>,
 ) -> ! {
-    let shared_lines = lines.others.iter().filter(|line| !line.options.placement.is_each_host);
-    let shared_jobs = shared_lines.map(|line| watch_job(runner, lines.stand_in(line, &line.name), IfMissing::Create));
+    let (host_lines, shared_lines): (Vec<_>, Vec<_>) =
+        lines.others.iter().partition(|line| line.options.placement.is_each_host);
+    let watch_shared = |line: &Rc<Job>| watch_job(runner, lines.stand_in(line, &line.name), IfMissing::Create);
     let (never, ..) = tokio::join!(
         watch_unattended(runner, &lines, unattended),
-        join_all(shared_jobs),
+        join_all(shared_lines.into_iter().map(watch_shared)),
+        join_all(host_lines.into_iter().map(|line| watch_own(runner, line))),
         watch_unmatched(runner, &lines),
         async {
             forget_placeholders(runner, &lines).await;
@@ -47,17 +51,24 @@ pub(super) async fn watch_jobs(
 }
 
 async fn watch_job(runner: &Runner<'_>, job: Rc<Job>, if_missing: IfMissing) {
+    watch_with(runner, job, |plan| Lookout::new(plan, if_missing)).await;
+}
+
+/// Watches this host's job for a line that doesn't match it. The job only exists if the line once did.
+async fn watch_own(runner: &Runner<'_>, line: &Rc<Job>) {
+    let cause = format!(
+        "its host no longer matches --on {}. Give it the tag back, or run `tenure jobs forget {}`",
+        line.options.placement.on.join(","),
+        line.name
+    );
+    watch_with(runner, line.clone(), |plan| Lookout::new(plan, IfMissing::Stop).with_cause(cause)).await;
+}
+
+async fn watch_with(runner: &Runner<'_>, job: Rc<Job>, lookout_for: impl FnOnce(&Arc<Plan>) -> Lookout) {
     // The name may be invalid, if it comes from the store or is a placeholder's.
-    let Ok(plan) = job.plan(&runner.client, job.schedule.clone()) else { return };
-    let plan = Rc::new(plan);
+    let Ok(plan) = job.plan(&runner.client, job.schedule.clone()).map(Arc::new) else { return };
     let _alerts_end_on_drop = runner.alerts.follow_history(plan.clone(), job);
-    let mut lookout = Lookout::new(&plan, if_missing);
-    loop {
-        let turn = runner.lookout_turn.lock().await;
-        let wait = lookout.look().await;
-        drop(turn);
-        clock::sleep(wait).await;
-    }
+    lookout_for(&plan).keep_watching(&runner.lookout_turn).await;
 }
 
 async fn watch_unattended(runner: &Runner<'_>, lines: &Lines, mut unattended: watch::Receiver<BTreeSet<String>>) -> ! {

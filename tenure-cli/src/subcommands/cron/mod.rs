@@ -13,10 +13,10 @@
 //!     ├── choose the store, and reload on HUP            reload.rs
 //!     ├── answer `tenure cron --reload`                  reload_socket.rs
 //!     ├── add and remove jobs                            jobs.rs
-//!     ├── for each job: wait until a slot is due         runner.rs, using the library's scheduler
+//!     ├── for each job: wait until a slot is due         runner.rs, zone.rs, and the library's `follow`
 //!     ├── wait for --parallel, and for the store         parallel_limit.rs, outage.rs
-//!     ├── for each alert: run --on-failure               alerts.rs
-//!     └── for each attempt: tenure run … -- sh -c CMD    process.rs, environment.rs, log.rs
+//!     ├── for each alert: run the hooks                  alerts.rs, outage_marker.rs
+//!     └── for each attempt: tenure run … -- sh -c CMD    launcher.rs, process.rs, environment.rs, log.rs
 //! ```
 //!
 //! A job's *line* is its crontab entry, which a reload may change or remove. A *run* is a `tenure run` child process
@@ -31,11 +31,13 @@ mod daemon;
 mod environment;
 mod generic_names;
 mod jobs;
+mod launcher;
 mod lines;
 mod listing;
 mod log;
 mod lookouts;
 mod outage;
+mod outage_marker;
 mod parallel_limit;
 mod process;
 mod reload;
@@ -43,15 +45,19 @@ mod reload_socket;
 mod runner;
 mod signals;
 mod withheld;
+mod zone;
 
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::{Args, Command};
+use tenure::internals::set_host_name;
 
 use crate::shared::duration;
 use crate::shared::exit::Result;
 use crate::shared::help::help;
+use crate::shared::identity;
 use crate::shared::job_options::KeepOutput;
 use crate::shared::output::Output;
 
@@ -83,6 +89,15 @@ pub(crate) struct Cron {
     #[arg(long = "tag", value_name = "TAG", value_delimiter = ',', value_parser = crontab::parse_tag)]
     tags: Vec<String>,
 
+    /// This machine's host name, for --on, --each-host and the history [env: TENURE_HOSTNAME] [default: as `uname -n`
+    /// prints it]
+    #[arg(long, value_name = "NAME", value_parser = identity::parse_host)]
+    hostname: Option<String>,
+
+    /// The host name at startup. `identity::host` changes if another machine has the same one.
+    #[arg(skip)]
+    plain_host: OnceLock<String>,
+
     /// This host name won't come back, as with a pod or an autoscaled machine. Once it's gone, its --each-host jobs are
     /// deleted instead of raising alerts, unless they're paused
     #[arg(long)]
@@ -110,8 +125,9 @@ pub(crate) struct Cron {
     #[arg(long, value_name = "CMD")]
     on_failure: Option<String>,
 
-    /// Run CMD with /bin/sh once when a line without its own --on-change starts failing, and once when it recovers. It
-    /// receives the same variables as --on-failure, and TENURE_EVENT is failing or recovered
+    /// Run CMD with /bin/sh once when something needs a person, and once when that is over: a line without its own
+    /// --on-change fails or is slow, the store is down, or names conflict. It receives the same variables as --on-failure.
+    /// TENURE_NAME is the incident's key, TENURE_EVENT is failing or recovered, and TENURE_REASON says why
     #[arg(long, value_name = "CMD")]
     on_change: Option<String>,
 
@@ -135,6 +151,10 @@ pub(crate) struct Cron {
 }
 
 impl Cron {
+    fn host(&self) -> String {
+        self.plain_host.get_or_init(identity::host).clone()
+    }
+
     /// The crontab's path as it was given. Only `--reload` has none.
     fn file(&self) -> &Path {
         self.file.as_deref().unwrap_or(Path::new(""))
@@ -153,6 +173,9 @@ fn parse_app(name: &str) -> Result<String, String> {
 /// Runs `--reload`, `--check` or the daemon. `store` is the value of `--store`, and `build_cli` builds the CLI's clap
 /// definition, used to parse `# tenure:` comments.
 pub(crate) async fn cron(store: Option<&str>, options: &Cron, build_cli: fn() -> Command, out: Output) -> Result<u8> {
+    if let Some(name) = &options.hostname {
+        set_host_name(name);
+    }
     if options.reload {
         reload_socket::request_reload()?;
     } else if options.check {

@@ -3,7 +3,8 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use tenure::Client;
+use tenure::job::JobInfo;
+use tenure::{Client, ErrorKind};
 use tokio::sync::Notify;
 
 use super::log::Log;
@@ -23,7 +24,7 @@ impl<'a> Outage<'a> {
         Self { log, noticed_by: RefCell::new(None), began: Notify::new() }
     }
 
-    pub(super) fn is_under_way(&self) -> bool {
+    fn is_under_way(&self) -> bool {
         self.noticed_by.borrow().is_some()
     }
 
@@ -36,6 +37,37 @@ impl<'a> Outage<'a> {
         self.log.event("store-down", &format!("waiting for the store: {error}"));
         self.noticed_by.replace(Some(name.to_owned()));
         self.began.notify_one();
+    }
+
+    /// Reads the job from the store, waiting out any outage and calling `while_down` repeatedly in the meantime.
+    ///
+    /// Returns `None` if the job isn't in the store, or after a permanent error, which the scheduler reports.
+    pub(super) async fn read_job_afterwards(
+        &self,
+        client: &Client,
+        name: &str,
+        while_down: impl Fn(&str),
+    ) -> Option<JobInfo> {
+        loop {
+            let answer = client.job(name).info().await;
+            let error = match answer {
+                Ok(stored) => return stored,
+                Err(error) if error.is_transient() => {
+                    self.begin(name, &error);
+                    error
+                }
+                // An overloaded store isn't down, but we still retry.
+                Err(error) if error.kind() == ErrorKind::Overloaded => error,
+                Err(_) => return None,
+            };
+
+            clock::sleep(PROBE_INTERVAL).await;
+            // Send no requests during an outage: `probe` polls the store on behalf of all jobs.
+            while self.is_under_way() {
+                while_down(&error.to_string());
+                clock::sleep(PROBE_INTERVAL).await;
+            }
+        }
     }
 
     /// During an outage, probes the store once and ends the outage if it responds. Otherwise, waits for an outage to

@@ -25,10 +25,6 @@ impl<'a> ParallelLimit<'a> {
         Self { log, permits: Semaphore::new(usize::from(parallel)), reported_at: Cell::new(None) }
     }
 
-    pub(super) fn try_acquire(&self) -> Option<SemaphorePermit<'_>> {
-        self.permits.try_acquire().ok()
-    }
-
     /// Waits for a permit, and logs a message if that takes a long time.
     pub(super) async fn acquire(&self, name: &str) -> SemaphorePermit<'_> {
         // Keep polling the same future after the message, so that it doesn't lose its place in the queue.

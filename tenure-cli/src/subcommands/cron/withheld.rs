@@ -2,15 +2,14 @@
 
 use std::rc::Rc;
 
-use futures_util::future::join_all;
 use tenure::Client;
+use tenure::job::AlertReason;
 
-use super::alerts::Alerts;
+use super::alerts::{Alerts, Topic};
 use super::crontab::Job;
 use super::lines::Lines;
 use super::log::Log;
 use crate::shared::exit::{Failure, Result};
-use crate::shared::store::StoreChoice;
 
 /// Returns the lines, without withholding those whose only fault is a name that the store already has.
 pub(super) async fn restore_known_jobs(client: &Client, lines: &Lines) -> Result<Lines> {
@@ -50,16 +49,22 @@ async fn has_job_for_any_host(client: &Client, job: &Job) -> tenure::Result<bool
 }
 
 /// If every line is withheld, raises their alerts and fails. A daemon that runs nothing shouldn't look healthy.
-pub(super) async fn refuse_if_nothing_is_left(lines: &Lines, store: &StoreChoice, log: &Log) -> Result<()> {
+pub(super) async fn refuse_if_nothing_is_left(
+    client: &Client,
+    lines: &Lines,
+    alerts: &Alerts<'_>,
+    log: &Log,
+) -> Result<()> {
     let Some(first) = lines.withheld.first().filter(|_| lines.all().next().is_none()) else { return Ok(()) };
-    let alerts = Alerts::new(store, log);
-    report(lines, &alerts, log);
+    report(lines, alerts, log);
     alerts.stop();
-    join_all(alerts.take_futures()).await;
+    alerts.until_finished().await;
+    // The daemon that starts once the file is fixed resolves the incidents.
+    let _ = alerts.incidents.update_list(client).await;
     Err(Failure::usage(format!("{} has no line that can run. Fix the lines that are reported above", first.file)))
 }
 
-/// Logs each line with a mistake, and runs the `--on-failure` hook of those that are withheld.
+/// Logs each line with a mistake, and runs the hooks of those that are withheld.
 pub(super) fn report(lines: &Lines, alerts: &Alerts<'_>, log: &Log) {
     for job in lines.all() {
         if let Some(mistake) = &job.mistake {
@@ -77,6 +82,6 @@ pub(super) fn report(lines: &Lines, alerts: &Alerts<'_>, log: &Log) {
         // The line's own hook may need something that only its machines have.
         let line =
             if lines.is_for_this_machine(job) { Rc::new(job.renamed(&place)) } else { lines.stand_in(job, &place) };
-        alerts.raise(line, cause);
+        alerts.raise(&line, Topic::Withheld, AlertReason::Error, cause);
     }
 }

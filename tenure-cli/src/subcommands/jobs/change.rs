@@ -13,7 +13,7 @@ use super::no_such_job;
 use crate::shared::exit::{Failure, Result};
 use crate::shared::output::Output;
 use crate::shared::view::job::{has_attempts_left, latest_slot};
-use crate::shared::{clock, duration};
+use crate::shared::{clock, duration, open_incident};
 
 /// Allows one more attempt at the job's latest slot, or brings a planned one forward.
 ///
@@ -131,7 +131,9 @@ pub(super) async fn forget(client: &Client, name: &str, out: Output) -> Result<(
     let was_known = job.info().await?.is_some();
     job.forget().await?;
     let text = if was_known { format!("forgot the job {name}") } else { no_such_job(client, name).await.message };
-    report(&json!({ "name": name, "was_known": was_known }), &text, out)
+    report(&json!({ "name": name, "was_known": was_known }), &text, out)?;
+    open_incident::mention(client, name, out).await;
+    Ok(())
 }
 
 /// Prints `text` to stderr and, with --json, `json` to stdout.

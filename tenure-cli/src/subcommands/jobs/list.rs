@@ -205,6 +205,10 @@ fn misses_text(job: &JobInfo) -> Option<String> {
 }
 
 fn conflict_text(job: &JobInfo) -> Option<String> {
+    if !job.duplicates.is_empty() {
+        let others = job.duplicates.join(" and ");
+        return Some(format!("name conflict: the same line also runs as {others}, so use one name on all machines"));
+    }
     let [one, other] = &job.conflicting_apps[..] else { return None };
     Some(format!("name conflict: the applications {one} and {other} both schedule it, so rename it in one of them"))
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 use tenure::Client;
-use tenure::job::internals::{Log, MAX_LOG, has_logs, read_log};
+use tenure::internals::job::{Log, MAX_LOG, has_logs, read_log};
 use tenure::job::{History, RunInfo, RunResult};
 
 use super::no_such_job;

@@ -2,16 +2,20 @@
 
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
 use serde::Serialize;
+use tenure::internals::job::{forget_all, pause_all, resume_all};
 use tenure::job::JobInfo;
-use tenure::job::internals::{forget_all, pause_all, resume_all};
 use tenure::{Client, Key};
 
 use super::list::pause_text;
 use crate::shared::confirm::confirm;
 use crate::shared::exit::{DECLINED, Failure, Result};
+use crate::shared::open_incident;
 use crate::shared::output::{Output, count, table};
 use crate::shared::pattern::Pattern;
+
+const PARALLEL_READS: usize = 64;
 
 /// What happened to one job.
 #[derive(Serialize)]
@@ -98,6 +102,7 @@ pub(super) async fn forget(client: &Client, pattern: &str, is_confirmed: bool, o
         Err(error) => Row::failed(job, error),
     };
     report("forgot", jobs.iter().zip(results).map(row).collect(), out)?;
+    stream::iter(&jobs).for_each_concurrent(PARALLEL_READS, |job| open_incident::mention(client, &job.name, out)).await;
     Ok(0)
 }
 

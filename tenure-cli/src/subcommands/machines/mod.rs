@@ -10,6 +10,7 @@ use tenure::job::MachineInfo;
 
 use crate::shared::exit::Result;
 use crate::shared::help::help;
+use crate::shared::open_incident;
 use crate::shared::output::{Output, count, table};
 use crate::shared::store::{StoreChoice, open_without_creating};
 use crate::shared::view::machine::{Crontab, Machine, MachineJson};
@@ -121,6 +122,7 @@ async fn forget(client: &Client, host: &str, out: Output) -> Result<()> {
     out.say(&format!("forgot the machine {host}"));
     for job in &forgotten.deleted_jobs {
         out.say(&format!("deleted the job {job}"));
+        open_incident::mention(client, job, out).await;
     }
     for job in &forgotten.kept_jobs {
         out.say(&format!("kept the job {job}, which is paused or in use. `tenure jobs forget` deletes it"));

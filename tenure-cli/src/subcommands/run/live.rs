@@ -5,30 +5,26 @@
 
 use std::time::Duration;
 
-use tenure::job::internals::{Attempt, Heard, LogWriter, StopListener, StopOrder};
+use tenure::internals::job::{Attempt, Heard, LogWriter, StopListener, StopOrder};
 use tokio::sync::watch;
 
 use super::tail::Tail;
-use crate::shared::clock;
 use crate::shared::locking::report::{Event, Reporter};
-
-/// The timeout for storing the final output.
-const FINAL_LOG_LIMIT: Duration = Duration::from_secs(2);
 
 pub(super) struct Live<'a> {
     listener: StopListener,
     stop_orders: watch::Sender<Option<StopOrder>>,
     /// Also set without `--keep-output=all` if earlier attempts had that option, so that their output gets deleted.
-    log_writer: Option<LogWriter>,
+    pub(super) log_writer: Option<LogWriter>,
     /// The command's output, if it's to be stored.
     tail: Option<&'a Tail>,
     reporter: Reporter<'a>,
-    has_reported_error: bool,
+    pub(super) has_reported_error: bool,
 }
 
 impl<'a> Live<'a> {
     /// `grace` is the value of `--grace`.
-    pub(super) fn new(attempt: &Attempt<'_>, grace: Duration, tail: Option<&'a Tail>, reporter: Reporter<'a>) -> Self {
+    pub(super) fn new(attempt: &Attempt, grace: Duration, tail: Option<&'a Tail>, reporter: Reporter<'a>) -> Self {
         Self {
             listener: attempt.stop_listener().with_grace_of_at_least(grace),
             stop_orders: watch::Sender::new(None),
@@ -58,24 +54,13 @@ impl<'a> Live<'a> {
             let Some(writer) = &mut self.log_writer else { continue };
             let written = match self.tail {
                 Some(tail) => writer.write_if_due(tail.log_so_far()).await,
-                // After an error, `finish` tries again.
+                // After an error, the attempt's end tries again.
                 None if self.has_reported_error => continue,
                 None => writer.file_previous().await,
             };
             if let Err(error) = written {
                 self.report_once(error.to_string());
             }
-        }
-    }
-
-    /// Stores the final output. Call this once the attempt's result is in the store, because that matters more.
-    pub(super) async fn finish(mut self, has_succeeded: bool) {
-        let Some(writer) = self.log_writer.take() else { return };
-        let log = self.tail.map(Tail::log_so_far);
-        match clock::timeout(FINAL_LOG_LIMIT, writer.finish(log, has_succeeded)).await {
-            Some(Ok(())) => {}
-            Some(Err(error)) => self.report_once(error.to_string()),
-            None => self.report_once("the store does not answer".to_owned()),
         }
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use nix::poll::{PollFd, PollFlags, poll};
 use rustix::io::ioctl_fionread;
 use tenure::internals::Mutex;
-use tenure::job::internals::Log;
+use tenure::internals::job::Log;
 
 use super::transcript::{Stream, Transcript};
 use crate::shared::clock;

@@ -6,7 +6,7 @@
 use std::iter::repeat_n;
 use std::mem::take;
 
-use tenure::job::internals::{Log, MAX_LOG};
+use tenure::internals::job::{Log, MAX_LOG};
 
 const BELL: u8 = 0x07;
 const BACKSPACE: u8 = 0x08;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use serde_json::json;
-use tenure::job::internals::{Requested, break_with_cause, pause_all, request_stop};
+use tenure::internals::job::{Requested, break_with_cause, pause_all, request_stop};
 use tenure::job::{Job, RunResult, Stopped};
 use tenure::{Client, ErrorKind, Fence, Holder, Key};
 

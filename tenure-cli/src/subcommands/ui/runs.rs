@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::{StreamExt, stream};
 use tenure::Client;
-use tenure::job::internals::{Log, has_logs, read_log};
+use tenure::internals::job::{Log, has_logs, read_log};
 use tenure::job::{History, JobInfo, RunInfo, RunResult};
 
 use crate::shared::clock;

@@ -142,7 +142,7 @@ fn list_or_error<T>(items: &[T], most: usize, error: Option<&Failure>, row: impl
 fn job_words<'a>(job: &'a JobInfo, runs: &'a Runs) -> Vec<&'a str> {
     let mut words = state_words(job);
     words.push(job.schedule.as_str());
-    words.extend(job.conflicting_apps.iter().chain(&job.unreadable).map(String::as_str));
+    words.extend(job.conflicting_apps.iter().chain(&job.duplicates).chain(&job.unreadable).map(String::as_str));
     if let Some(source) = &job.source {
         words.push(source.file.as_str());
         words.push(source.command.as_str());
@@ -171,7 +171,7 @@ fn state_words(job: &JobInfo) -> Vec<&'static str> {
         ("slow", job.is_slow()),
         ("paused", job.paused.is_some()),
         ("missing slots", job.keeps_missing_slots),
-        ("name conflict", !job.conflicting_apps.is_empty()),
+        ("name conflict", !job.conflicting_apps.is_empty() || !job.duplicates.is_empty()),
         ("retry pending", job.retry_pending),
         ("unreadable", job.unreadable.is_some()),
     ];

@@ -80,7 +80,7 @@ fn the_command_does_not_wait_for_the_hook_of_an_earlier_slot() {
 
 #[test]
 fn a_daemon_warns_once_if_the_store_loses_a_paused_job() {
-    const WARNING: &str = "history and any pause may be gone";
+    const WARNING: &str = "someone has forgotten it";
     let store = Store::sqlite();
     run_earlier(&store, 1);
     assert_eq!(store.code(&["jobs", "pause", "x"]), 0);

@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 use tenure::block_on;
-use tenure::job::internals::{Description, Member};
+use tenure::internals::job::{Description, Member};
 
 use super::files::check;
 use super::{Daemon, read, wait_for_lines, write};

@@ -12,6 +12,7 @@ mod deployments;
 mod directories;
 mod files;
 mod habits;
+mod incidents;
 mod inner_store;
 mod late;
 mod leftovers;
@@ -52,6 +53,10 @@ impl<'a> Daemon<'a> {
 
     fn of(store: &'a Store, machine: &'a str, mut command: Command) -> Self {
         let [stdout, stderr] = ["out", "err"].map(|end| File::create(store.path(&format!("{machine}.{end}"))).unwrap());
+        if command.get_envs().all(|(name, _)| name != "HOME" && name != "XDG_STATE_HOME") {
+            // A daemon that ends during an outage leaves a file there for the next one.
+            command.env("XDG_STATE_HOME", store.path("state"));
+        }
         let process = Running::start(command.env("MACHINE", machine).stdout(stdout).stderr(stderr));
         Self { process: Some(process), store, machine }
     }

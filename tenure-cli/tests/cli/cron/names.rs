@@ -3,7 +3,7 @@
 use std::fs;
 
 use rustix::process::Signal;
-use tenure::job::internals::is_file_in_use;
+use tenure::internals::job::is_file_in_use;
 
 use super::Daemon;
 use super::files::check_as;

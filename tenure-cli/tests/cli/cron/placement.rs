@@ -5,7 +5,7 @@ use std::fs;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use tenure::job::internals::{Description, Member};
+use tenure::internals::job::{Description, Member};
 use tenure::job::{MachineInfo, MachineState};
 use tenure::{Client, block_on};
 

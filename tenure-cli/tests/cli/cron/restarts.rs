@@ -156,3 +156,23 @@ fn copy_state(from: &Store, to: &Store) {
     };
     tenure::block_on(copy).unwrap();
 }
+
+#[test]
+fn flushdb_does_not_resume_a_paused_job_and_forget_resets_it() {
+    let store = Store::redis();
+    write(&store, "# tenure: x\n@every 366d true");
+    let daemon = Daemon::of(&store, "web1", store.line("cron --tz=UTC shop"));
+    eventually("the job is stored", || job(&store).is_object());
+    pause_and_let_daemon_see(&store);
+
+    redis(&store).command(&["FLUSHDB"]);
+    daemon.wait_for("were written back");
+    assert_eq!(job(&store)["paused"]["reason"], "wrong totals");
+
+    assert_eq!(store.code(&["jobs", "forget", "--match=*", "--yes"]), 0);
+    eventually("the job is stored again", || {
+        daemon.signal(Signal::HUP);
+        job(&store).is_object()
+    });
+    assert!(job(&store)["paused"].is_null());
+}

@@ -23,7 +23,6 @@ const LOOKS_FOR_IO_DRIVER: u32 = 8;
 
 /// When a client lends its work. Only tests change this.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(not(feature = "internals"), expect(dead_code, reason = "`internals` exports it"))]
 pub enum Lending {
     /// While it's busy.
     #[default]

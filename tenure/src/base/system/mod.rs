@@ -14,6 +14,8 @@ mod unix;
 #[cfg(windows)]
 mod windows;
 
+use std::sync::{PoisonError, RwLock};
+
 #[cfg(unix)]
 pub(crate) use self::unix::*;
 #[cfg(windows)]
@@ -24,6 +26,18 @@ pub(crate) use self::windows::*;
 compile_error!(
     "tenure's SQLite store does not work on Windows: disable the `sqlite` feature, and use Redis, Postgres or etcd"
 );
+
+static CHOSEN_HOST_NAME: RwLock<Option<String>> = RwLock::new(None);
+
+/// Returns the name under which this process appears in locks and jobs.
+pub fn host_name() -> String {
+    CHOSEN_HOST_NAME.read().unwrap_or_else(PoisonError::into_inner).clone().unwrap_or_else(kernel_host_name)
+}
+
+/// Makes [`host_name`] return this name instead of the kernel's.
+pub fn set_host_name(name: &str) {
+    *CHOSEN_HOST_NAME.write().unwrap_or_else(PoisonError::into_inner) = Some(name.to_owned());
+}
 
 /// Returns the current user's name. In a container, there may not be one.
 #[cfg(feature = "postgres")]

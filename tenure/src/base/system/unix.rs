@@ -87,7 +87,7 @@ impl ForkDetector {
     }
 }
 
-pub(crate) fn host_name() -> String {
+pub(super) fn kernel_host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 

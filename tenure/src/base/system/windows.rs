@@ -35,7 +35,7 @@ impl ForkDetector {
     }
 }
 
-pub(crate) fn host_name() -> String {
+pub(super) fn kernel_host_name() -> String {
     whoami::hostname().unwrap_or_default()
 }
 

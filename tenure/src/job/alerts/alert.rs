@@ -24,6 +24,8 @@ pub struct Alert {
     pub job: String,
     /// What happened.
     pub event: AlertEvent,
+    /// Why it happened. This only adds to the `event` for a [change](AlertEvent::is_change).
+    pub reason: AlertReason,
     /// The attempt's slot, the first missed one, or the one in which data was lost.
     pub slot: SystemTime,
     /// The attempt number, or 0 if the alert isn't about an attempt.
@@ -56,11 +58,11 @@ pub enum AlertEvent {
     Missed,
     /// An attempt has exceeded [`warn_after`](crate::job::Job::warn_after), and is still running.
     Slow,
-    /// The store lost data in a restart or a failover, and this machine has written back the job's latest run and pause.
+    /// The store lost data, for example in a restart, and this machine has written back the job's latest run and pause.
     ///
     /// Every machine that had to write something reports this itself.
     DataLoss,
-    /// A slot was missed or has failed for good, and the job wasn't failing before. Only
+    /// A slot was missed or has failed for good, or an attempt is slow, and the job wasn't failing before. Only
     /// [`on_change`](crate::job::Job::on_change) receives this.
     Failing,
     /// A job that was [failing](Self::Failing) has succeeded. Only [`on_change`](crate::job::Job::on_change) receives
@@ -89,6 +91,69 @@ impl AlertEvent {
     }
 }
 
+/// Why an [`Alert`] was raised.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AlertReason {
+    /// An attempt failed.
+    Failed,
+    /// An attempt lost its lock without recording a result.
+    Interrupted,
+    /// Slots didn't start in time.
+    Missed,
+    /// An attempt has exceeded [`warn_after`](crate::job::Job::warn_after).
+    Slow,
+    /// The store lost data.
+    DataLoss,
+    /// A run has succeeded.
+    Succeeded,
+    /// The job was forgotten. Only `tenure cron` reports this reason and the ones below.
+    Forgotten,
+    /// The store is down, or refuses this machine.
+    Outage,
+    /// A job can't be read or scheduled.
+    Error,
+    /// Two applications use one job name, or one crontab line has two names.
+    Conflict,
+    /// Two daemons use one host name.
+    SameHost,
+    /// An outage, an error or a conflict is over.
+    Ended,
+}
+
+impl AlertReason {
+    /// Returns a machine-readable name, such as `"data-loss"`, as the CLI passes it in `TENURE_REASON`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Failed => "failed",
+            Self::Interrupted => "interrupted",
+            Self::Missed => "missed",
+            Self::Slow => "slow",
+            Self::DataLoss => "data-loss",
+            Self::Succeeded => "succeeded",
+            Self::Forgotten => "forgotten",
+            Self::Outage => "outage",
+            Self::Error => "error",
+            Self::Conflict => "conflict",
+            Self::SameHost => "same-host",
+            Self::Ended => "ended",
+        }
+    }
+
+    /// The event for `on_alert`, or for `on_change` if only that hears of this reason.
+    fn event(self) -> AlertEvent {
+        match self {
+            Self::Failed => AlertEvent::Failed,
+            Self::Interrupted => AlertEvent::Interrupted,
+            Self::Missed => AlertEvent::Missed,
+            Self::Slow => AlertEvent::Slow,
+            Self::DataLoss => AlertEvent::DataLoss,
+            Self::Outage | Self::Error | Self::Conflict | Self::SameHost => AlertEvent::Failing,
+            Self::Succeeded | Self::Forgotten | Self::Ended => AlertEvent::Recovered,
+        }
+    }
+}
+
 impl Alert {
     /// Returns the history entries that need a report, oldest first within each kind.
     ///
@@ -109,14 +174,14 @@ impl Alert {
     pub(super) fn of_attempt(key: &Key, run: &RunInfo) -> Option<Self> {
         let cause = run.cause()?.to_owned();
         if run.result != RunResult::Interrupted {
-            return Some(Self::about_run(key, run, Kind::Attempt, AlertEvent::Failed, cause));
+            return Some(Self::about_run(key, run, Kind::Attempt, AlertReason::Failed, cause));
         }
 
         let slot = timestamp(micros(run.slot));
         let message = format!("the job {key:?} was interrupted on {:?}, in the slot {slot}: {cause}", run.host);
         Some(Self {
             message: Some(message),
-            ..Self::about_run(key, run, Kind::Attempt, AlertEvent::Interrupted, cause)
+            ..Self::about_run(key, run, Kind::Attempt, AlertReason::Interrupted, cause)
         })
     }
 
@@ -124,13 +189,14 @@ impl Alert {
     pub(super) fn of_slow_attempt(key: &Key, run: &RunInfo, limit: Duration) -> Self {
         let cause = format!("still running on {:?} after {}", run.host, text(limit));
         let message = format!("the job {key:?} is {cause}");
-        Self { message: Some(message), ..Self::about_run(key, run, Kind::Slow, AlertEvent::Slow, cause) }
+        Self { message: Some(message), ..Self::about_run(key, run, Kind::Slow, AlertReason::Slow, cause) }
     }
 
-    fn about_run(key: &Key, run: &RunInfo, kind: Kind, event: AlertEvent, cause: String) -> Self {
+    fn about_run(key: &Key, run: &RunInfo, kind: Kind, reason: AlertReason, cause: String) -> Self {
         Self {
             job: key.as_str().to_owned(),
-            event,
+            event: reason.event(),
+            reason,
             slot: run.slot,
             attempt: run.attempt,
             attempts: run.attempts,
@@ -172,45 +238,46 @@ impl Alert {
         Self::overdue(key, attempts, run.slot, id, cause)
     }
 
-    /// Turns the alert about a failed or missed slot into the report that the job is failing.
+    /// Turns the alert about a failed or missed slot, or a slow attempt, into the report that the job is failing.
     pub(super) fn into_failing(self) -> Self {
         Self { event: AlertEvent::Failing, message: None, ..self }
     }
 
     /// The recovery report for `run`. If the history no longer has it, the time it `ended` stands in for its slot.
     pub(super) fn of_recovery(key: &Key, attempts: u32, run: Option<&RunInfo>, ended: SystemTime) -> Self {
-        let event = AlertEvent::Recovered;
         let cause = "a run has succeeded".to_owned();
-        if let Some(run) = run {
-            return Self::about_run(key, run, Kind::Attempt, event, cause);
+        match run {
+            Some(run) => Self::about_run(key, run, Kind::Attempt, AlertReason::Succeeded, cause),
+            None => Self { attempts, ..Self::without_run(key.as_str(), AlertReason::Succeeded, ended, cause) },
         }
-        // Nothing reads the id of a change.
-        let id = Id { kind: Kind::Attempt, position: Position::default() };
-        Self { event, message: None, ..Self::overdue(key, attempts, ended, id, cause) }
     }
 
     pub(super) fn of_data_loss(key: &Key, attempts: u32, slot: SystemTime) -> Self {
-        let cause = "the store lost data in a restart or a failover. The job's latest run and any pause were written back, but \
+        let cause = "the store lost data, for example in a restart. The job's latest run and any pause were written back, but \
                      its history and the latest changes may be gone";
-        // This alert is never stored, so nothing reads its id.
-        let id = Id { kind: Kind::Gap, position: Position::of_slot(micros(slot)) };
         let message = Some(format!("the job {key:?} was restored: {cause}"));
-        Self { event: AlertEvent::DataLoss, message, ..Self::overdue(key, attempts, slot, id, cause.to_owned()) }
+        Self { attempts, message, ..Self::without_run(key.as_str(), AlertReason::DataLoss, slot, cause.to_owned()) }
     }
 
     /// An alert for a slot without an attempt.
     fn overdue(key: &Key, attempts: u32, slot: SystemTime, id: Id, cause: String) -> Self {
         let message = Some(format!("the job {key:?} is {cause}"));
+        Self { attempts, message, id, ..Self::without_run(key.as_str(), AlertReason::Missed, slot, cause) }
+    }
+
+    /// An alert with a placeholder for its id, which only the marks read.
+    pub(super) fn without_run(name: &str, reason: AlertReason, slot: SystemTime, cause: String) -> Self {
         Self {
-            job: key.as_str().to_owned(),
-            event: AlertEvent::Missed,
+            job: name.to_owned(),
+            event: reason.event(),
+            reason,
             slot,
             attempt: 0,
-            attempts,
+            attempts: 0,
             cause,
             run: None,
-            message,
-            id,
+            message: None,
+            id: Id { kind: Kind::Gap, position: Position::default() },
             blames_store: false,
             is_silent: false,
         }

@@ -8,21 +8,24 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use super::alarm::Alarm;
-use super::alert::Alert;
-use super::condition::{Condition, SlotLimits};
-use super::marks::{Claim, PAUSE_AFTER_ERROR, TryEnd, WAIT_FOR_LATE_END, random_delay};
+use super::alert::{Alert, AlertReason};
+use super::condition::Condition;
+use super::marks::{Claim, PAUSE_AFTER_ERROR, TryEnd, random_delay};
 use super::status::Status;
 use crate::base::env::Env;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::base::sync::Mutex;
 use crate::client::client::Client;
+use crate::job::rules::Rules;
 use crate::job::stored::companion::{Companion, Part, ReadFor};
 use crate::job::stored::gaps::Gaps;
-use crate::job::stored::info::{Observed, observe_run};
-use crate::job::stored::outage::repeat_in_outage;
+use crate::job::stored::info::{Observed, RunInfo, RunResult, observe_run};
+use crate::job::stored::notes::{MAX_ROUNDS, contended, raise_note};
+use crate::job::stored::outage::{BeforeAlert, LateResults, repeat_in_outage};
 use crate::job::stored::pages::Pages;
-use crate::job::stored::state::{MAX_ROUNDS, Record, State, contended, raise_note};
+use crate::job::stored::run_record::RunRecord;
+use crate::job::stored::state::State;
 use crate::job::time::clock::Clock;
 
 /// How long to retry a failing store. `tenure run` is about to exit, and its next run may be a day away.
@@ -33,7 +36,7 @@ const RETRY_FOR: Duration = Duration::from_secs(5);
 pub(in crate::job) struct Changes {
     client: Client,
     key: Key,
-    limits: SlotLimits,
+    rules: Rules,
     /// Rings when a report may be due although the job's state hasn't changed.
     alarm: Alarm,
     /// The last status we saw, if it was open. If the store lost it, nobody would report the recovery.
@@ -42,6 +45,14 @@ pub(in crate::job) struct Changes {
     unsettled: Mutex<Option<EndedTry>>,
     /// Whether our latest try has failed.
     has_failed: AtomicBool,
+}
+
+/// What the rest of the job's alerts contribute to a claim.
+#[derive(Clone, Copy)]
+pub(super) struct Context<'a> {
+    pub(super) app: &'a Option<String>,
+    pub(super) warn_after: Option<Duration>,
+    pub(super) late_results: &'a LateResults,
 }
 
 /// A change that this machine must report and then [settle](Changes::settle).
@@ -57,11 +68,11 @@ struct EndedTry {
 }
 
 impl Changes {
-    pub(in crate::job) fn new(client: Client, key: Key, limits: SlotLimits) -> Self {
+    pub(in crate::job) fn new(client: Client, key: Key, rules: Rules) -> Self {
         Self {
             client,
             key,
-            limits,
+            rules,
             alarm: Alarm::default(),
             backup: Mutex::new(None),
             unsettled: Mutex::new(None),
@@ -76,8 +87,8 @@ impl Changes {
 
     /// Claims the report of a change, if one is due. If the store keeps failing, this only sets the alarm,
     /// because an unclaimed report could be out of order.
-    pub(super) async fn next(&self) -> Option<Claimed> {
-        repeat_in_outage(&self.client, RETRY_FOR, || Box::pin(self.claim())).await.unwrap_or_else(|_| {
+    pub(super) async fn next(&self, context: Context<'_>) -> Option<Claimed> {
+        repeat_in_outage(&self.client, RETRY_FOR, || Box::pin(self.claim(context))).await.unwrap_or_else(|_| {
             self.alarm.ring_by(self.env().now() + PAUSE_AFTER_ERROR);
             None
         })
@@ -96,7 +107,7 @@ impl Changes {
         }
     }
 
-    async fn claim(&self) -> Result<Option<Claimed>> {
+    async fn claim(&self, context: Context<'_>) -> Result<Option<Claimed>> {
         let Self { client, key, .. } = self;
         for _ in 0..MAX_ROUNDS {
             let mut stored = self.read_status().await?;
@@ -116,13 +127,33 @@ impl Changes {
 
             let gaps = Companion::<Gaps>::read(client, key, Part::Gaps, ReadFor::Decision).await?.data;
             let pages = self.read_pages_if_needed(&job, &stored.data).await?;
-            let condition = Condition::of(key, &self.limits, job, gaps, &pages, before_read);
+            let latest = job.state.run.clone().map(|run| RunInfo::new(run, job.is_interrupted));
+            let mut condition = Condition::of(key, &self.rules, job, gaps, &pages, before_read);
+            if let Some(running) = latest.filter(|run| run.result == RunResult::Running)
+                && let Some(own_limit) = context.warn_after
+            {
+                condition.check_slowness(key, &running, running.warn_after.unwrap_or(own_limit), before_read);
+            }
             if let Some(deadline) = condition.deadline {
                 self.alarm.ring_by(self.env().now() + clock.until(deadline));
             }
 
+            if condition.failing.as_ref().is_some_and(|alert| alert.reason == AlertReason::Interrupted) {
+                match context.late_results.before_alert(client).await {
+                    BeforeAlert::Proceed => {}
+                    BeforeAlert::ReadAgain => continue,
+                    BeforeAlert::DeferBy(time) => {
+                        self.alarm.ring_by(self.env().now() + time);
+                        return Ok(None);
+                    }
+                }
+            }
+
             let mut status = stored.data.clone();
             let claim = status.claim(condition, self.has_failed.load(Relaxed), clock.now(), random_delay(self.env()));
+            if let Claim::Due(_) = claim {
+                status.app.clone_from(context.app);
+            }
             if status != stored.data && !self.write(&mut stored, &status).await? {
                 continue;
             }
@@ -144,28 +175,16 @@ impl Changes {
     async fn read_job(&self) -> Result<Option<Observed>> {
         let Self { client, key, .. } = self;
         // On a quorum, `peek` could return an older state than the one that another machine has reported.
-        let read = || async {
-            let Some(state) = State::read(client, key).await? else { return Ok(None) };
-            observe_run(client, key, state).await
-        };
-
-        let job = read().await?;
-        // Right after an outage, a run that looks interrupted may be about to record its success.
-        if job.as_ref().is_some_and(|job| job.is_interrupted)
-            && let Some(recovered_at) = client.core.store.health.recovered_at()
-        {
-            self.env().sleep_until(recovered_at + WAIT_FOR_LATE_END).await;
-            return read().await;
-        }
-        Ok(job)
+        let Some(state) = State::read(client, key).await? else { return Ok(None) };
+        observe_run(client, key, state).await
     }
 
     /// A healthy job's earlier attempts don't matter, so its checks stay cheap.
     async fn read_pages_if_needed(&self, job: &Observed, status: &Status) -> Result<Pages> {
         let latest = job.state.run.as_ref();
         let is_first_since_success = job.state.previous_failure.is_none() && !status.is_open();
-        let has_no_end = latest.is_none_or(|run| run.ended.is_none());
-        if latest.is_some_and(Record::has_succeeded) || (has_no_end && is_first_since_success) {
+        let has_no_end = latest.is_none_or(|run| !run.has_ended());
+        if latest.is_some_and(RunRecord::has_succeeded) || (has_no_end && is_first_since_success) {
             return Ok(Pages::default());
         }
         Pages::read(&self.client, &self.key, ReadFor::Decision).await
@@ -202,7 +221,11 @@ impl Changes {
         *self.backup.lock() = stored.data.is_open().then(|| stored.clone());
     }
 
-    #[cfg(feature = "internals")]
+    /// Whether the hook may believe that the job is failing, as of our latest look.
+    pub(super) fn is_open(&self) -> bool {
+        self.backup.lock().is_some() || self.unsettled.lock().is_some()
+    }
+
     pub(super) fn discard_backup(&self) {
         *self.backup.lock() = None;
     }

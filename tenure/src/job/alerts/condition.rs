@@ -6,33 +6,22 @@ use std::time::Duration;
 use super::alert::Alert;
 use crate::base::key::Key;
 use crate::client::info::to_system_time;
+use crate::job::rules::Rules;
 use crate::job::stored::gaps::Gaps;
 use crate::job::stored::info::{Observed, RunInfo, RunResult};
 use crate::job::stored::pages::Pages;
 use crate::job::stored::state::State;
 use crate::job::time::clock::{MAX_SKEW, micros};
-use crate::job::time::schedule::Schedule;
 use crate::record::Micros;
 
-/// The options that decide how long a failed slot can still get an attempt.
-#[derive(Debug)]
-pub(in crate::job) struct SlotLimits {
-    pub(in crate::job) schedule: Schedule,
-    pub(in crate::job) attempts: u32,
-    pub(in crate::job) late: Option<Duration>,
-}
-
-impl SlotLimits {
-    /// Returns the time after which the slot of `run` gets no more attempts, unless an operator requests one.
-    fn end_of_attempts(&self, run: &RunInfo) -> Micros {
-        let slot = micros(run.slot);
-        if run.attempt >= run.attempts {
-            return 0;
-        }
-        let next_slot = self.schedule.around(slot).map_or(slot, |(_, next)| next);
-        let Some(late) = self.late else { return next_slot };
-        next_slot.min(slot.saturating_add(Micros::try_from(late.as_micros()).unwrap_or(Micros::MAX)))
+/// Returns the time after which the slot of `run` gets no more attempts, unless an operator requests one.
+fn end_of_attempts(rules: &Rules, run: &RunInfo) -> Micros {
+    if run.attempt >= run.attempts {
+        return 0;
     }
+    let slot = micros(run.slot);
+    let next_slot = rules.schedule.around(slot).map_or(slot, |(_, next)| next);
+    rules.last_start(&(slot..next_slot))
 }
 
 /// What has happened to a job since its latest success.
@@ -44,13 +33,13 @@ pub(super) struct Condition {
     pub(super) recovered: Alert,
     /// When the latest success ended.
     pub(super) success: Option<Micros>,
-    /// When the latest slot runs out of time, if it's waiting for another attempt.
+    /// When the latest slot runs out of time for another attempt, or the running one becomes slow.
     pub(super) deadline: Option<Micros>,
 }
 
 impl Condition {
     /// `now` must be a time from before the job was read, or an attempt that started just in time could be overlooked.
-    pub(super) fn of(key: &Key, limits: &SlotLimits, job: Observed, gaps: Gaps, pages: &Pages, now: Micros) -> Self {
+    pub(super) fn of(key: &Key, rules: &Rules, job: Observed, gaps: Gaps, pages: &Pages, now: Micros) -> Self {
         let state = job.state.clone();
         let runs = runs_up_to(job.into_latest_run(), pages);
         let success = runs.iter().position(|run| run.result == RunResult::Succeeded);
@@ -58,7 +47,7 @@ impl Condition {
 
         // Only the latest attempt can be followed by another one at its slot, because any other run ends that slot.
         let latest_failure = since_success.first().filter(|run| run.cause().is_some());
-        let deadline = latest_failure.map(|run| limits.end_of_attempts(run)).filter(|end| now < *end);
+        let deadline = latest_failure.map(|run| end_of_attempts(rules, run)).filter(|end| now < *end);
 
         let mut last_attempts: Vec<&RunInfo> = since_success.iter().collect();
         last_attempts.dedup_by_key(|run| run.slot);
@@ -68,14 +57,25 @@ impl Condition {
             .filter(|run| !run.triggered && !state.stopped.contains(&run.fence.get()))
             .find_map(|run| Alert::of_attempt(key, run));
 
-        let missed = latest_miss(key, limits.attempts, &state, gaps, now);
+        let missed = latest_miss(key, rules.attempts, &state, gaps, now);
         let future_run = runs.first().filter(|_| state.has_future_run(now));
-        let blocked = future_run.map(|run| Alert::of_future_run(key, limits.attempts, run));
+        let blocked = future_run.map(|run| Alert::of_future_run(key, rules.attempts, run));
         let latest = [failed, missed, blocked].into_iter().flatten().max_by_key(|alert| alert.slot);
 
         let ended = to_system_time(state.success.unwrap_or(now));
-        let recovered = Alert::of_recovery(key, limits.attempts, success.map(|index| &runs[index]), ended);
+        let recovered = Alert::of_recovery(key, rules.attempts, success.map(|index| &runs[index]), ended);
         Self { failing: latest.map(Alert::into_failing), recovered, success: state.success, deadline }
+    }
+
+    /// Also counts the `running` attempt as a failure if it has taken longer than `limit`.
+    pub(super) fn check_slowness(&mut self, key: &Key, running: &RunInfo, limit: Duration, now: Micros) {
+        let slow_at =
+            micros(running.started).saturating_add(Micros::try_from(limit.as_micros()).unwrap_or(Micros::MAX));
+        if now < slow_at {
+            self.deadline = Some(slow_at);
+        } else if self.failing.is_none() {
+            self.failing = Some(Alert::of_slow_attempt(key, running, limit).into_failing());
+        }
     }
 }
 

@@ -3,8 +3,6 @@
 //! These *marks* record the latest entry of each kind that any machine has *seen*, and list the *open* alerts, which
 //! have been seen but not yet reported. Nothing here reads the store or a clock.
 
-#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
-
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -30,8 +28,6 @@ pub(super) const OTHERS_FIRST: Micros = 15_000_000;
 const MAX_OPEN: usize = 16;
 /// The delay after a failed read of the history.
 pub(super) const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(10);
-/// How long a run that lost its lock in an outage gets to record its result afterwards.
-pub(super) const WAIT_FOR_LATE_END: Duration = Duration::from_millis(2_500);
 
 /// Returns up to a second of jitter, which a claim adds to its expiry so that no two machines write the same note.
 pub(super) fn random_delay(env: &Env) -> Micros {
@@ -279,12 +275,12 @@ mod tests {
     use crate::client::info::to_system_time;
     use crate::job::stored::gaps::{Gap, GapReason};
     use crate::job::stored::history::History;
-    use crate::job::stored::state::Record;
+    use crate::job::stored::run_record::RunRecord;
 
     /// An alert of each kind: an interrupted attempt, a gap at slot 20, and a run in the future.
     fn alerts() -> Vec<Alert> {
-        let interrupted = RunInfo::of_past(Record { fence: 10, attempt: 2, attempts: 3, ..Record::default() });
-        let ahead = RunInfo::of_past(Record { fence: 30, attempt: 4, attempts: 5, ..Record::default() });
+        let interrupted = RunInfo::of_past(RunRecord { fence: 10, attempt: 2, ..RunRecord::default() });
+        let ahead = RunInfo::of_past(RunRecord { fence: 30, attempt: 4, ..RunRecord::default() });
         let gap = Gap {
             first: to_system_time(20),
             last: to_system_time(20),

@@ -8,17 +8,18 @@
 //! than none.
 //!
 //! A second hook hears of [`changes`]: once when the job starts failing, and once when it recovers. They go through
-//! the same loop, but have a note of their own.
+//! the same loop, but have a note of their own. The time between the two is an *incident*. A daemon keeps the
+//! [`incidents`] that aren't about one job's runs in memory, and [`closing`] resolves those that nobody keeps any more.
 //!
-//! This module depends on `stored` and `time`.
-
-#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
+//! This module depends on `rules`, `stored` and `time`.
 
 mod alarm;
 pub(super) mod alert;
 pub(super) mod callback;
 pub(super) mod changes;
-pub(super) mod condition;
+pub(super) mod closing;
+mod condition;
+pub(super) mod incidents;
 pub(super) mod marks;
 pub(super) mod recipient;
 mod status;
@@ -32,8 +33,8 @@ use tokio::sync::Notify;
 
 use self::alarm::Alarm;
 use self::alert::{Alert, Position};
-use self::changes::{Changes, Claimed};
-use self::marks::{Claim, Marks, PAUSE_AFTER_ERROR, Reporter, TryEnd, WAIT_FOR_LATE_END, random_delay};
+use self::changes::{Changes, Claimed, Context};
+use self::marks::{Claim, Marks, PAUSE_AFTER_ERROR, Reporter, TryEnd, random_delay};
 use self::recipient::{Delivery, Recipient};
 use self::unrecorded::{Unrecorded, Waiting};
 use super::stored::companion::{Part, ReadFor, unless_its_server_is_down};
@@ -41,8 +42,10 @@ use super::stored::gaps::Gaps;
 use super::stored::history::{History, read_failure};
 use super::stored::info::{RunInfo, RunResult, observe};
 use super::stored::kept::Kept;
+use super::stored::outage::{BeforeAlert, LateResults};
 use super::stored::pages::Pages;
-use super::stored::state::{Record, State};
+use super::stored::run_record::RunRecord;
+use super::stored::state::State;
 use super::time::clock::{Clock, MAX_SKEW, micros};
 use crate::base::env::{Env, Moment};
 use crate::base::error::Result;
@@ -66,6 +69,9 @@ pub struct Alerts {
     pub(super) has_hook: bool,
     /// Only a machine with this option reports slow attempts, because other hooks may not expect a running job.
     pub(super) warn_after: Option<Duration>,
+    /// The application that this machine runs the job for, if it was named.
+    pub(super) app: Option<String>,
+    pub(super) late_results: LateResults,
     /// `None` unless this machine has a change hook.
     pub(super) changes: Option<Changes>,
     /// Rings when an attempt may have become slow.
@@ -136,6 +142,8 @@ impl Alerts {
             attempts,
             has_hook: false,
             warn_after: None,
+            app: None,
+            late_results: LateResults::default(),
             changes: None,
             slow_alarm: Alarm::default(),
             gaps: Kept::default(),
@@ -152,16 +160,13 @@ impl Alerts {
         self.news.notify_one();
     }
 
-    /// Signals that an attempt has ended on this machine. Without a change hook, this costs nothing.
-    pub fn look_for_change(&self) {
-        if self.changes.is_some() {
-            self.look_again();
-        }
+    /// Whether the job's next success may have to be reported.
+    pub(super) fn has_open_incident(&self) -> bool {
+        self.changes.as_ref().is_some_and(Changes::is_open)
     }
 
     /// Call this when only other machines run the job, so we won't hear of its recovery. If we wrote an outdated
     /// incident back after the store had lost the note, it would suppress the next report that the job is failing.
-    #[cfg(feature = "internals")]
     pub(super) fn leave_incident_to_others(&self) {
         if let Some(changes) = &self.changes {
             changes.discard_backup();
@@ -176,7 +181,7 @@ impl Alerts {
     }
 
     /// Queues our finished attempt, whose job has vanished from the store. If it failed, the next delivery reports it.
-    pub(super) fn add_unrecorded(&self, run: Record) {
+    pub(super) fn add_unrecorded(&self, run: RunRecord) {
         if self.has_hook
             && let Some(alert) = Alert::of_attempt(&self.key, &RunInfo::of_past(run))
         {
@@ -267,8 +272,9 @@ impl Alerts {
             return Ok(Some(Taken::Unrecorded(waiting)));
         }
         // A change may page someone, so it doesn't queue behind a backlog of alerts.
+        let context = Context { app: &self.app, warn_after: self.warn_after, late_results: &self.late_results };
         if let Some(changes) = &self.changes
-            && let Some(claimed) = changes.next().await
+            && let Some(claimed) = changes.next(context).await
         {
             return Ok(Some(Taken::Change(changes, claimed)));
         }
@@ -333,7 +339,6 @@ impl Alerts {
     /// # Cancel safety
     ///
     /// This method is cancel safe: it only reads from the store.
-    #[cfg(feature = "internals")]
     pub async fn is_history_gone(&self) -> bool {
         let state = State::peek(&self.client, &self.key).await;
         state.is_ok_and(|state| state.is_none_or(|state| state.run.is_none()))
@@ -365,24 +370,24 @@ impl Alerts {
     fn first_marks(state: &State, earlier: Option<&Marks>) -> Marks {
         let run = state.run.clone().unwrap_or_default();
         let is_unseen = earlier.is_some_and(|marks| marks.is_new(&RunInfo::of_past(run.clone())));
-        let is_run_reported = run.ended.is_some() && !is_unseen;
+        let is_run_reported = run.has_ended() && !is_unseen;
         // Fences increase with every run, so the marks use them to identify runs.
         let first_unreported_fence = if is_run_reported { run.fence.saturating_add(1) } else { run.fence };
-        Marks::new(first_unreported_fence, run.slot())
+        Marks::new(first_unreported_fence, run.slot)
     }
 
     /// Reads the history, and starts a try if an alert is due.
     async fn claim(&self) -> Result<Claim> {
         let Some(mut reading) = self.read().await? else { return Ok(Claim::Nothing) };
-        let store_health = &self.client.core.store.health;
-        // A run can't record its result during an outage, so right after one it looks interrupted even if it's about
-        // to. Wait and read again.
-        if let Some(recovered_at) = store_health.recovered_at()
-            && reading.has_new_interruption()
-        {
-            self.env().sleep_until(recovered_at + WAIT_FOR_LATE_END).await;
-            let Some(again) = self.read().await? else { return Ok(Claim::Nothing) };
-            reading = again;
+        if reading.has_new_interruption() {
+            match self.late_results.before_alert(&self.client).await {
+                BeforeAlert::Proceed => {}
+                BeforeAlert::DeferBy(time) => return Ok(Claim::DueIn(time)),
+                BeforeAlert::ReadAgain => {
+                    let Some(again) = self.read().await? else { return Ok(Claim::Nothing) };
+                    reading = again;
+                }
+            }
         }
 
         let reporter = Reporter { host: host_name(), has_failed: self.has_failed.load(Relaxed) };
@@ -420,7 +425,7 @@ impl Alerts {
         let marks = self.ensure_marks(&observed.state).await;
         let now = self.now().await;
         let has_future_run = observed.state.has_future_run(now);
-        let latest_slot = observed.state.run.as_ref().map_or(0, Record::slot);
+        let latest_slot = observed.state.run.as_ref().map_or(0, |run| run.slot);
 
         // In a ring or a cluster, the attempt history may be on a different server than the job's state. If only that
         // server is down, continue without it.

@@ -1,7 +1,5 @@
 //! Where a machine's alerts go: to a program's callback, or to the hook of `tenure run` or `tenure cron`.
 
-#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
-
 use std::time::Duration;
 
 use tokio::sync::Semaphore;

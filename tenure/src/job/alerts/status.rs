@@ -13,7 +13,7 @@ use crate::job::time::clock::MAX_SKEW;
 use crate::record::Micros;
 
 /// A failed report is repeated at this interval for as long as it's true, because no later report would make up for it.
-const LONGEST_PAUSE: Duration = RETRIES[RETRIES.len() - 1];
+pub(super) const LONGEST_PAUSE: Duration = RETRIES[RETRIES.len() - 1];
 
 /// The default, which stands for a missing note, is a healthy job with nothing to report.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -25,6 +25,9 @@ pub(super) struct Status {
     success: Option<Micros>,
     /// Set until a try has succeeded.
     pending: Option<Pending>,
+    /// The application whose hook got the report. It has to [resolve the incident](super::closing) of a forgotten job.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) app: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -116,7 +119,7 @@ mod tests {
     #[test]
     fn a_status_keeps_its_stored_form() {
         let pending = Some(Pending { tries: 2, due: 9, is_running: true });
-        let status = Status { is_failing: true, success: Some(7), pending };
+        let status = Status { is_failing: true, success: Some(7), pending, app: None };
         let stored = r#"{"failing":true,"success":7,"pending":{"tries":2,"due":9,"running":true}}"#;
         assert_eq!(serde_json::to_string(&status).unwrap(), stored);
         assert_eq!(serde_json::from_str::<Status>(stored).unwrap(), status);

@@ -11,12 +11,15 @@ use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::job::stored::companion::{self, Companion, Part, ReadFor, fits, shorten_to_fit};
-use crate::job::stored::state::{is_unreadable, shorten};
+use crate::job::stored::notes::is_unreadable;
+use crate::job::stored::text::shorten;
 use crate::job::time::clock::possible_skew;
 use crate::record::Micros;
 
 /// How often a machine rewrites its entry.
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(30);
+/// An entry this old has missed a heartbeat.
+pub(super) const LATE: Duration = Duration::from_secs(45);
 /// A machine is down once its entry is this old.
 pub(super) const DOWN_AFTER: Duration = Duration::from_secs(90);
 
@@ -97,6 +100,9 @@ pub(super) struct Entry {
     pub(super) pid: u32,
     /// A random number that tells two daemons apart, even if both are the first process of their container.
     pub(super) instance: u32,
+    /// Identifies the kernel's current boot, which tells two machines apart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) boot: Option<String>,
     pub(super) version: String,
     pub(super) digest: String,
     pub(super) tags: Vec<String>,

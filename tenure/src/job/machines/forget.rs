@@ -10,9 +10,11 @@ use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::job::operator::forget::forget;
 use crate::job::stored::companion::ReadFor;
+use crate::job::stored::forgotten;
 use crate::job::stored::info::is_running;
+use crate::job::stored::notes::is_unreadable;
 use crate::job::stored::pause::Pause;
-use crate::job::stored::state::{State, is_unreadable};
+use crate::job::stored::state::State;
 use crate::job::time::clock::Clock;
 
 /// What [`Client::forget_machine`] did with the machine's `--each-host` jobs.
@@ -43,14 +45,16 @@ pub(in crate::job) async fn forget_host(client: &Client, host: &str) -> Result<F
     }
 
     let in_use = jobs_of_running(client, &daemons).await?;
-    let mut forgotten = ForgottenMachine::default();
+    let mut done = ForgottenMachine::default();
     for daemon in daemons.iter().filter(|daemon| !daemon.state.is_running()) {
         let jobs = read_host_jobs(client, daemon.id).await?;
-        forgotten.kept_jobs.extend(jobs.intersection(&in_use).cloned());
-        delete_jobs(client, &(&jobs - &in_use), &mut forgotten).await?;
+        done.kept_jobs.extend(jobs.intersection(&in_use).cloned());
+        delete_jobs(client, &(&jobs - &in_use), &mut done).await?;
+        // Otherwise the other machines could write it back.
+        forgotten::add(client, &[daemon.id.key()]).await?;
         remove_machine(client, &mut roster, daemon.id).await?;
     }
-    Ok(forgotten)
+    Ok(done)
 }
 
 /// The `--each-host` jobs of the running daemons.

@@ -8,16 +8,18 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
+use super::copies::Copies;
 use super::entry::{DOWN_AFTER, Entry, HEARTBEAT, Id, MachineState, StoredEntry, read_host_jobs, write_host_jobs};
 use super::forget::{ForgottenMachine, delete_jobs, remove_machine};
 use super::info::{read_clock, read_host};
 use super::peers::{Peers, Round};
 use super::roster::{MAX_MACHINES, Roster, Standing};
+use super::twins::{Elder, Remedy, Sightings, Twin};
 use crate::base::env::{Env, Moment};
 use crate::base::error::Result;
 use crate::client::client::Client;
 use crate::job::stored::companion::ReadFor;
-use crate::job::stored::state::{MAX_ROUNDS, contended};
+use crate::job::stored::notes::{MAX_ROUNDS, contended};
 use crate::job::time::clock::Clock;
 use crate::record::Micros;
 use crate::store::WallClock;
@@ -30,12 +32,18 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_secs(5);
 /// How long we reuse one reading of the store's clock to timestamp our heartbeats.
 const CLOCK_MAX_AGE: Duration = Duration::from_secs(600);
+/// A daemon whose last heartbeat is younger than this had no time to report an outage before it died.
+const MIN_OUTAGE: Duration = Duration::from_secs(10);
 
 /// What a daemon says about itself. See [`MachineInfo`](super::info::MachineInfo) for the fields.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[expect(missing_docs, reason = "`MachineInfo` documents them")]
 pub struct Description {
     pub host: String,
+    /// The host name that it has given up for `host`, after a [`Report::Rename`].
+    pub plain_host: Option<String>,
+    /// Identifies the kernel's current boot, in hex digits.
+    pub boot: Option<String>,
     pub app: Option<String>,
     pub file: String,
     pub tags: Vec<String>,
@@ -62,6 +70,16 @@ pub enum Report {
     Deleted(String),
     /// These are now the `--each-host` jobs whose machines are absent, so each needs a lookout.
     Unattended(BTreeSet<String>),
+    /// Our predecessor has died, or couldn't reach the store when it exited.
+    UncleanExit,
+    /// Another daemon has our host name, and may be on this very machine. Contains its process ID.
+    SharedName(u32),
+    /// That daemon is gone.
+    NameIsOurs,
+    /// Another machine has had our host name for longer, so we must continue under this one.
+    Rename(String),
+    /// That machine is gone, so we must take the plain name back.
+    NameIsFree,
 }
 
 /// Keeps one daemon on the list of machines.
@@ -77,7 +95,13 @@ pub struct Member {
     /// An ephemeral machine also lists the jobs of lines that it no longer has, so that they're deleted with it.
     host_jobs: BTreeSet<String>,
     twin: Option<Twin>,
+    sightings: Sightings,
+    is_name_shared: bool,
+    elder: Elder,
     peers: Peers,
+    copies: Copies,
+    /// Reports that arise between rounds wait for the next one.
+    reports: Vec<Report>,
     rounds: u64,
     reported_problem: bool,
     reported_unattended: BTreeSet<String>,
@@ -87,20 +111,11 @@ pub struct Member {
 #[derive(Debug)]
 struct Listing {
     id: Id,
+    host: String,
     entry: StoredEntry,
     has_written: bool,
     host_jobs: Option<BTreeSet<String>>,
     incarnation: Option<u64>,
-}
-
-/// Another daemon that shares our entry, such as our predecessor or our successor during a deployment.
-#[derive(Debug)]
-struct Twin {
-    entry: Entry,
-    /// Whether we could see its process. If it's in another container, we can't.
-    was_visible: bool,
-    /// Whether it has overwritten our entry, which a predecessor that crashed can't have done.
-    is_concurrent: bool,
 }
 
 impl Member {
@@ -116,7 +131,12 @@ impl Member {
             listing: None,
             host_jobs: BTreeSet::new(),
             twin: None,
+            sightings: Sightings::default(),
+            is_name_shared: false,
+            elder: Elder::default(),
             peers: Peers::default(),
+            copies: Copies::default(),
+            reports: Vec::new(),
             rounds: 0,
             reported_problem: false,
             reported_unattended: BTreeSet::new(),
@@ -173,11 +193,12 @@ impl Member {
     pub async fn round(&mut self, description: &Description, mut report: impl FnMut(Report)) -> Result<()> {
         let mut deleted = Vec::new();
         let result = self.send_heartbeat_and_check_peers(description, &mut deleted).await;
-        for job in deleted {
-            report(Report::Deleted(job));
+        for news in deleted.into_iter().map(Report::Deleted).chain(self.reports.drain(..)) {
+            report(news);
         }
         if result.is_err() {
             self.peers.forget_silences();
+            self.elder = Elder::default();
         }
 
         let problem = match &result {
@@ -195,7 +216,7 @@ impl Member {
             report(Report::Unlisted(problem));
         }
 
-        let unattended = self.peers.unattended_jobs(description.app.as_deref(), &description.file);
+        let unattended = self.copies.unattended_jobs(description.app.as_deref(), &description.file);
         if unattended != self.reported_unattended {
             self.reported_unattended = unattended.clone();
             report(Report::Unattended(unattended));
@@ -219,24 +240,69 @@ impl Member {
             // On a ring, the roster's server may be down while ours is up, which must not stop our heartbeats.
             let refreshed = if reads_successor { Ok(()) } else { self.roster.refresh(&self.client).await };
             self.announce(description).await?;
+            self.check_name(description).await?;
             refreshed?;
 
             let clock = self.clock().await?;
             let round =
                 Round { client: &self.client, clock: &clock, number, own_id: description.id(), reads_successor };
-            self.peers.check(&round, &mut self.roster, deleted).await
+            self.copies.restore(&round, &mut self.roster).await?;
+            self.peers.check(&round, &mut self.roster, deleted).await?;
+            self.copies.update(&round, &self.roster, &self.peers, &description.crontab_digest).await
         })
+    }
+
+    /// Reports a twin that splits our `--each-host` jobs, and the end of that. Call this after each heartbeat.
+    async fn check_name(&mut self, description: &Description) -> Result<()> {
+        let was_lasting = self.sightings.is_lasting();
+        self.sightings.end_round();
+        if was_lasting && !self.sightings.is_lasting() {
+            // It has fallen silent, so it doesn't need our entry.
+            self.twin.take_if(|twin| twin.entry.state == MachineState::Up);
+        }
+        if description.is_stopping {
+            return Ok(());
+        }
+
+        let own = self.listing.as_ref().and_then(|listing| listing.entry.data.as_ref());
+        let twin = self.twin.as_ref().filter(|_| self.sightings.is_lasting() && !description.host_jobs.is_empty());
+        let remedy = own.zip(twin).map(|(own, twin)| (Remedy::of(own, &twin.entry), twin.entry.pid));
+        let was_shared = std::mem::replace(&mut self.is_name_shared, matches!(remedy, Some((Remedy::Page, _))));
+        match remedy {
+            Some((Remedy::Page, pid)) if !was_shared => self.reports.push(Report::SharedName(pid)),
+            Some((Remedy::Rename(name), _)) if description.plain_host.is_none() => {
+                self.reports.push(Report::Rename(name))
+            }
+            _ => {}
+        }
+        if was_shared && !self.is_name_shared {
+            self.reports.push(Report::NameIsOurs);
+        }
+
+        let Some(plain_host) = &description.plain_host else { return Ok(()) };
+        let elder = Id::of(plain_host, description.app.as_deref(), &description.file);
+        if self.elder.is_gone(Entry::read(&self.client, elder, ReadFor::Decision).await?) {
+            self.reports.push(Report::NameIsFree);
+        }
+        Ok(())
     }
 
     /// Writes our entry, after joining the roster if necessary.
     fn announce<'a>(&'a mut self, description: &'a Description) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let id = description.id();
-            // A reload can rename the application.
+            // A reload can rename the application, and a twin the host.
             if let Some(old) = self.listing.as_ref().filter(|listing| listing.id != id) {
-                remove_machine(&self.client, &mut self.roster, old.id).await?;
+                if !self.sightings.is_lasting() {
+                    remove_machine(&self.client, &mut self.roster, old.id).await?;
+                }
+                if old.host != description.host {
+                    self.host_jobs.clear();
+                }
                 self.listing = None;
                 self.twin = None;
+                self.sightings = Sightings::default();
+                self.elder = Elder::default();
             }
 
             let is_intact = self.listing.as_ref().is_some_and(|listing| listing.incarnation == self.incarnation());
@@ -253,6 +319,9 @@ impl Member {
         let id = description.id();
         let has_no_room = self.roster.is_full() && self.roster.standing(id).is_none();
         let has_written = self.is_listed();
+        if has_written {
+            self.copies.doubt_all();
+        }
         // If the rest fails, the next call has to start over.
         self.listing = None;
         if has_no_room || !self.roster.enrol(&self.client, id).await? {
@@ -264,7 +333,15 @@ impl Member {
             self.host_jobs.extend(read_host_jobs(&self.client, id).await?);
         }
         let entry = Entry::read_note(&self.client, id, ReadFor::Decision).await?;
-        self.listing = Some(Listing { id, entry, has_written, host_jobs: None, incarnation });
+        if let Some(predecessor) =
+            entry.data.as_ref().filter(|entry| self.started.is_none() && entry.state.is_running())
+            && predecessor.age_at(self.clock().await?.now()) >= MIN_OUTAGE
+            && (predecessor.boot != description.boot || !(self.is_process_running)(predecessor.pid))
+        {
+            self.reports.push(Report::UncleanExit);
+        }
+        let host = description.host.clone();
+        self.listing = Some(Listing { id, host, entry, has_written, host_jobs: None, incarnation });
         self.reported_problem &= !has_written;
         Ok(())
     }
@@ -279,7 +356,7 @@ impl Member {
         let entry = Some(self.entry(description, state, now));
 
         for _ in 0..MAX_ROUNDS {
-            self.look_for_twin();
+            self.look_for_twin(description);
             if state != MachineState::Up && self.has_twin(now) {
                 return Ok(());
             }
@@ -305,6 +382,7 @@ impl Member {
             file: description.file.clone(),
             pid: std::process::id(),
             instance: self.instance,
+            boot: description.boot.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             digest: description.crontab_digest.clone(),
             tags: description.tags.clone(),
@@ -317,12 +395,15 @@ impl Member {
         entry.with_runs(&description.running)
     }
 
-    fn look_for_twin(&mut self) {
+    fn look_for_twin(&mut self, description: &Description) {
         let Some(listing) = &self.listing else { return };
         let Some(entry) = listing.entry.data.as_ref().filter(|entry| entry.instance != self.instance) else { return };
         if self.twin.as_ref().is_none_or(|twin| twin.entry != *entry) {
-            let was_visible = (self.is_process_running)(entry.pid);
-            self.twin = Some(Twin { entry: entry.clone(), was_visible, is_concurrent: listing.has_written });
+            let is_other_machine = entry.boot.is_some() && entry.boot != description.boot;
+            let was_visible = !is_other_machine && (self.is_process_running)(entry.pid);
+            let twin = Twin { entry: entry.clone(), was_visible, is_concurrent: listing.has_written };
+            self.sightings.note(&twin);
+            self.twin = Some(twin);
         }
     }
 

@@ -2,14 +2,13 @@
 //!
 //! `roster.rs` names all machines, and `entry.rs` describes each one. `info.rs` reads them for display, and `forget.rs`
 //! deletes a machine that is gone. A daemon keeps its own entry through `member.rs`, and watches the others through
-//! `peers.rs`. `files.rs` remembers which generic file names are in use.
+//! `peers.rs`. It restores them from `copies.rs`, and notices in `twins.rs` that one has its name. `files.rs` remembers which generic file names are in use.
 //!
 //! This module depends on `operator`, `stored` and `time`.
 
-#![cfg_attr(not(feature = "internals"), allow(dead_code, reason = "only the CLI adds a machine"))]
-
-mod entry;
 #[cfg(feature = "internals")]
+mod copies;
+mod entry;
 pub(super) mod files;
 pub(super) mod forget;
 pub(super) mod info;
@@ -18,3 +17,5 @@ pub(super) mod member;
 #[cfg(feature = "internals")]
 mod peers;
 pub(super) mod roster;
+#[cfg(feature = "internals")]
+mod twins;

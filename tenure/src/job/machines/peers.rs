@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::entry::{Entry, Id, MachineState, read_host_jobs};
+use super::entry::{Entry, Id, LATE, MachineState, read_host_jobs};
 use super::forget::{ForgottenMachine, delete_jobs, jobs_of_running, remove_machine};
 use super::info::read_host;
 use super::roster::{Roster, Standing};
@@ -19,8 +19,6 @@ use crate::job::stored::companion::ReadFor;
 use crate::job::stored::state::State;
 use crate::job::time::clock::Clock;
 
-/// An entry this old has missed a heartbeat.
-const LATE: Duration = Duration::from_secs(45);
 /// A machine is only deleted once we have seen no heartbeat from it for this many of our own, without an error.
 ///
 /// An entry's age isn't enough. After an outage, a restore from a backup or a jump of the clock, every entry looks old.
@@ -70,10 +68,8 @@ impl Peers {
         roster: &mut Roster,
         deleted: &mut Vec<String>,
     ) -> Result<()> {
-        let mut machines = roster.machines();
-        machines.remove(&round.own_id);
-        self.known.retain(|id, _| machines.contains_key(id));
-        let successors = machines.split_off(&round.own_id).into_iter().chain(machines);
+        self.known.retain(|id, _| roster.standing(*id).is_some());
+        let successors = roster.successors_of(round.own_id);
 
         let give_up_at = round.clock.moment() + MAX_CHECK_TIME;
         let mut is_ours = true;
@@ -120,14 +116,14 @@ impl Peers {
         }
     }
 
-    /// The `--each-host` jobs of the application's absent machines, unless those are ephemeral.
-    pub(super) fn unattended_jobs(&self, app: Option<&str>, file: &str) -> BTreeSet<String> {
-        let needs_alerts = |entry: &Entry| {
-            let is_same_app = entry.app.as_deref() == app && (app.is_some() || entry.file == file);
-            is_same_app && !entry.is_ephemeral
-        };
-        let peers = self.known.values().filter(|peer| peer.entry.as_ref().is_some_and(needs_alerts));
-        peers.filter_map(|peer| peer.host_jobs.as_ref()).flatten().cloned().collect()
+    /// The machine's entry, if we have read it.
+    pub(super) fn entry_of(&self, id: Id) -> Option<&Entry> {
+        self.known.get(&id)?.entry.as_ref()
+    }
+
+    /// The machine's `--each-host` jobs, if it's absent and we have read them.
+    pub(super) fn host_jobs_of(&self, id: Id) -> Option<&BTreeSet<String>> {
+        self.known.get(&id)?.host_jobs.as_ref()
     }
 }
 

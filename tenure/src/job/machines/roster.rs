@@ -110,6 +110,13 @@ impl Roster {
         self.pages.iter().flat_map(|page| page.machines.clone()).collect()
     }
 
+    /// The other machines, in the order of the ring.
+    pub(super) fn successors_of(&self, id: Id) -> Vec<(Id, Standing)> {
+        let mut machines = self.machines();
+        machines.remove(&id);
+        machines.split_off(&id).into_iter().chain(machines).collect()
+    }
+
     pub(super) fn standing(&self, id: Id) -> Option<Standing> {
         self.pages.iter().rev().find_map(|page| page.machines.get(&id).copied())
     }
@@ -122,13 +129,18 @@ impl Roster {
     pub(super) async fn enrol(&mut self, client: &Client, id: Id) -> Result<bool> {
         *self = Self::read(client, ReadFor::Decision).await?;
         self.mark(client, id, Standing::Present).await?;
+        self.add(client, id, Standing::Present).await
+    }
+
+    /// Lists the machine unless it's listed already. Returns `false` if there's no room for it.
+    pub(super) async fn add(&mut self, client: &Client, id: Id, standing: Standing) -> Result<bool> {
         for number in 0..PAGES {
             if self.standing(id).is_some() {
                 break;
             }
             let add = |page: &mut Page| {
                 if page.machines.len() < PER_PAGE {
-                    page.machines.insert(id, Standing::Present);
+                    page.machines.entry(id).or_insert(standing);
                 } else {
                     page.has_next = number + 1 < PAGES;
                 }

@@ -10,7 +10,10 @@ use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::client::info::Holder;
 use crate::job::stored::holder::holds_lock;
-use crate::job::stored::state::{MAX_ROUNDS, MAX_TEXT, Record, State, cause_of_break, shorten};
+use crate::job::stored::notes::MAX_ROUNDS;
+use crate::job::stored::run_record::{Phase, RunRecord, cause_of_break};
+use crate::job::stored::state::State;
+use crate::job::stored::text::{MAX_TEXT, shorten};
 
 /// Like [`Client::break_holder`], or [`Client::break_lock`] if there's no `holder`. If that ends a job's attempt, the
 /// job shows the break as the cause.
@@ -65,26 +68,27 @@ pub async fn fence_of_holding_attempt(client: &Client, name: &str) -> Option<Fen
 }
 
 /// Returns the attempt that the break is going to hit.
-async fn running_attempt(client: &Client, key: &Key, holder: Option<&Holder>) -> Option<Record> {
+async fn running_attempt(client: &Client, key: &Key, holder: Option<&Holder>) -> Option<RunRecord> {
     let run = holding_attempt(client, key).await?;
     let is_target = holder.is_none_or(|holder| run.holder() == Some(holder.id.without_attempt()));
-    (is_target && run.ended.is_none()).then_some(run)
+    (is_target && !run.has_ended()).then_some(run)
 }
 
 /// Most locks don't belong to a job, so this doesn't wait for notes that are blocked.
-async fn holding_attempt(client: &Client, key: &Key) -> Option<Record> {
+async fn holding_attempt(client: &Client, key: &Key) -> Option<RunRecord> {
     let state = client.core.store.env.timeout(client.options.op_timeout, State::poll(client, key)).await?;
     let run = state.ok()??.run?;
     holds_lock(client, key, &run).await.ok()?.then_some(run)
 }
 
-async fn set_cause(client: &Client, key: &Key, attempt: &Record, cause: Option<String>) -> Result<()> {
+async fn set_cause(client: &Client, key: &Key, attempt: &RunRecord, cause: Option<String>) -> Result<()> {
     let mut state = State::read_existing(client, key).await?;
     for _ in 0..MAX_ROUNDS {
-        let Some(run) = state.same_run_mut(attempt).filter(|run| run.ended.is_none() && run.error != cause) else {
-            break;
-        };
-        run.error = cause.clone();
+        let phase = state.same_run_mut(attempt).map(|run| &mut run.phase);
+        match phase {
+            Some(Phase::Begun { break_cause }) if *break_cause != cause => break_cause.clone_from(&cause),
+            _ => break,
+        }
         state = state.write_revision(client, key).await?;
     }
     Ok(())

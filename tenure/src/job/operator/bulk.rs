@@ -13,8 +13,9 @@ use super::forget;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
+use crate::job::alerts::closing::{self, Orphan};
 use crate::job::stored::pause::{self, IfPaused, Pause};
-use crate::job::stored::{forgotten, holder, wake};
+use crate::job::stored::{holder, wake};
 
 /// The client's backpressure protects the store. This only keeps its queue short, because the waits for a job's lock
 /// include the time spent in that queue.
@@ -64,16 +65,19 @@ pub async fn resume_all(client: &Client, jobs: &[Key]) -> Vec<Result<bool>> {
 ///
 /// If the future is dropped, some of the jobs may have been deleted, wholly or in part. It's safe to call this again.
 pub async fn forget_all(client: &Client, jobs: &[Key]) -> Vec<Result<()>> {
-    // These are the same precautions against a restart as in `forget::forget`.
-    let may_be_restored = client.store().capabilities().incarnation.is_some();
-    if may_be_restored {
-        let _ = forgotten::add(client, jobs).await;
-    }
-    let results = concurrently(jobs, |job| forget::delete(client, job)).await;
-    if may_be_restored {
-        wake::announce_to_all(client).await;
-    }
-    results
+    let deletion = concurrently(jobs, |job| forget::delete(client, job));
+    let (deleted, listed) = forget::while_listed(client, jobs, deletion).await;
+    wake::announce_to_all(client).await;
+
+    let incidents: Vec<Orphan> = deleted.iter().flatten().flatten().cloned().collect();
+    let handed_over = closing::add(client, &incidents).await;
+    let result = |incident: Result<Option<Orphan>>| {
+        if incident?.is_some() {
+            handed_over.clone()?;
+        }
+        listed.clone()
+    };
+    deleted.into_iter().map(result).collect()
 }
 
 async fn concurrently<'a, F: Future>(jobs: &'a [Key], change: impl Fn(&'a Key) -> F) -> Vec<F::Output> {

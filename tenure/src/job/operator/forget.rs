@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use crate::base::error::Result;
+use crate::base::error::{Error, Result};
 use crate::base::key::Key;
 use crate::client::client::Client;
-use crate::job::stored::state::{Record, State};
+use crate::job::alerts::closing::{self, Orphan};
+use crate::job::stored::run_record::RunRecord;
+use crate::job::stored::source::Source;
+use crate::job::stored::state::State;
 use crate::job::stored::{companion, forgotten, holder, logs, pages, wake};
 
 /// How long a run may take to record its result after checking that the job exists.
@@ -13,23 +16,44 @@ const WAIT_FOR_LAST_WRITES: Duration = Duration::from_secs(2);
 
 /// Deletes the job from the store.
 pub(in crate::job) async fn forget(client: &Client, key: &Key) -> Result<()> {
-    // On such a store, the job's schedulers would write it back if the server restarted before their next read. The list
-    // survives a restart that keeps the data, and the announcement reaches them ahead of a crash.
-    let may_be_restored =
-        readable_state(client, key).await.is_some() && client.store().capabilities().incarnation.is_some();
-    if may_be_restored {
-        // The list may be on a server that is down, which must not prevent the deletion.
-        let _ = forgotten::add(client, std::slice::from_ref(key)).await;
-    }
-    delete(client, key).await?;
-    if may_be_restored {
+    let may_exist = !matches!(State::peek(client, key).await, Ok(None));
+    let keys = if may_exist { std::slice::from_ref(key) } else { &[] };
+    let (incident, listed) = while_listed(client, keys, delete(client, key)).await;
+    let incident = incident?;
+    if may_exist {
+        // The machines discard their copies at once, in case the store loses the list.
         wake::announce(client, key).await;
     }
-    Ok(())
+    closing::add(client, incident.as_slice()).await?;
+    listed
+}
+
+/// Runs the `deletion` of the jobs, and lists them as forgotten, which keeps their machines from writing them back.
+///
+/// The list may be on a server that is down or full. That doesn't prevent the deletion, which may well make room.
+pub(super) async fn while_listed<F: Future>(client: &Client, keys: &[Key], deletion: F) -> (F::Output, Result<()>) {
+    let is_listed = forgotten::add(client, keys).await.is_ok();
+    let deleted = deletion.await;
+    let listed = if is_listed { Ok(()) } else { forgotten::add(client, keys).await };
+    let explain = |error: Error| {
+        let message = format!(
+            "the deletion couldn't be recorded, so a running machine may restore the job. If it comes back, forget it \
+             again: {error}"
+        );
+        Error::with_source(error.kind(), message, error)
+    };
+    (deleted, listed.map_err(explain))
+}
+
+/// Deletes the job, and returns its incident if that is still open.
+pub(super) async fn delete(client: &Client, key: &Key) -> Result<Option<Orphan>> {
+    let app = readable_state(client, key).await.and_then(|state| state.run?.app);
+    delete_all_but_incident(client, key).await?;
+    closing::take_incident_of(client, key, app).await
 }
 
 /// If a run is just finishing, this deletes the job again after that run's last write.
-pub(super) async fn delete(client: &Client, key: &Key) -> Result<()> {
+async fn delete_all_but_incident(client: &Client, key: &Key) -> Result<()> {
     let job_exists = readable_state(client, key).await.is_some();
     if job_exists {
         // A machine may hold the job's lock and be about to record an attempt, which would recreate the deleted job.
@@ -68,9 +92,9 @@ async fn readable_state(client: &Client, key: &Key) -> Option<State> {
 }
 
 /// Returns the latest attempt if it may still write, because it has no recorded end or still holds the lock.
-async fn unfinished_run(client: &Client, key: &Key, latest: Option<Record>) -> Option<Record> {
+async fn unfinished_run(client: &Client, key: &Key, latest: Option<RunRecord>) -> Option<RunRecord> {
     let run = latest?;
-    if run.ended.is_none() {
+    if !run.has_ended() {
         return Some(run);
     }
     let is_holder = holder::holds_lock(client, key, &run).await.unwrap_or(false);
@@ -78,6 +102,10 @@ async fn unfinished_run(client: &Client, key: &Key, latest: Option<Record>) -> O
 }
 
 async fn remove(client: &Client, key: &Key) -> Result<()> {
+    if let Some(source) = Source::read(client, key).await {
+        // A name that stays behind is ignored.
+        let _ = source.remove_name(client, key).await;
+    }
     // The job stays listed until nothing else is left of it.
     companion::remove_all(client, key).await?;
     companion::remove(client, key).await

@@ -7,9 +7,11 @@ use tenure_fence::Fence;
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
-use crate::job::plan::repeat_in_outage;
 use crate::job::stored::info::is_running;
-use crate::job::stored::state::{MAX_RETRIES, MAX_ROUNDS, Record, State, contended};
+use crate::job::stored::notes::{MAX_ROUNDS, contended};
+use crate::job::stored::outage::repeat_in_outage;
+use crate::job::stored::run_record::{MAX_RETRIES, RunRecord};
+use crate::job::stored::state::State;
 use crate::job::stored::wake;
 
 /// How long to retry writing the flag while the store fails.
@@ -19,7 +21,7 @@ const RETRY_WRITE_FOR: Duration = Duration::from_secs(10);
 /// unless the latest attempt has that fence.
 pub(in crate::job) async fn retry(client: &Client, key: &Key, required_fence: Option<Fence>) -> Result<()> {
     let mut stored = State::read_existing(client, key).await?;
-    let latest_id = stored.run.as_ref().map(Record::id);
+    let latest_id = stored.run.as_ref().map(RunRecord::id);
     if let Some(required_fence) = required_fence {
         let has_required_fence = latest_id.is_some_and(|id| id.fence == required_fence.get());
         if !has_required_fence {
@@ -41,7 +43,7 @@ pub(in crate::job) async fn retry(client: &Client, key: &Key, required_fence: Op
     for _ in 0..MAX_ROUNDS {
         // A new attempt may also have consumed the flag, for example while we were repeating a write whose reply was
         // lost. In that case we must not set it again.
-        let has_new_attempt_begun = stored.run.as_ref().map(Record::id) != latest_id;
+        let has_new_attempt_begun = stored.run.as_ref().map(RunRecord::id) != latest_id;
         if stored.retry || has_new_attempt_begun {
             wake::announce(client, key).await;
             return Ok(());
@@ -58,7 +60,7 @@ pub(in crate::job) async fn retry(client: &Client, key: &Key, required_fence: Op
 /// `action` is the verb for the error message: "retry" or "trigger".
 pub(super) async fn check_idle(client: &Client, key: &Key, state: &State, action: &str) -> Result<()> {
     let Some(run) = &state.run else { return Ok(()) };
-    if run.retries >= MAX_RETRIES {
+    if run.round() >= MAX_RETRIES {
         let message = format!("the job {key:?} has had {MAX_RETRIES} retries and triggers: wait for its next slot");
         return Err(invalid(message));
     }

@@ -6,8 +6,6 @@
 //! Only the attempt may make itself the last one of its slot. That raises its record's position, so an attempt of an
 //! earlier release could no longer record its result if the operator did it.
 
-#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
-
 use std::time::Duration;
 
 use tenure_fence::Fence;
@@ -17,11 +15,13 @@ use crate::base::error::{Error, ErrorKind, Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::client::info::Holder;
-use crate::job::plan::repeat_in_outage;
 use crate::job::stored::history::History;
 use crate::job::stored::holder::{self, HeldBy};
 use crate::job::stored::info::{Observed, RunInfo, RunResult, observe_run};
-use crate::job::stored::state::{Record, State, StopRequest, shorten};
+use crate::job::stored::outage::repeat_in_outage;
+use crate::job::stored::run_record::{RunRecord, StopRequest};
+use crate::job::stored::state::State;
+use crate::job::stored::text::shorten;
 use crate::job::stored::wake;
 use crate::job::time::clock::{Clock, micros};
 
@@ -180,7 +180,7 @@ async fn outcome_without_request(client: &Client, key: &Key, state: State) -> Re
 /// We don't know the machines' `late` and `attempt_delay` options, which may still prevent it.
 async fn may_get_another_attempt(client: &Client, key: &Key, state: &State) -> Result<bool> {
     let Some(run) = &state.run else { return Ok(false) };
-    let has_attempts_left = !run.has_succeeded() && run.retries == 0 && run.attempt < run.attempts;
+    let has_attempts_left = !run.has_succeeded() && run.attempts_left() > 0;
     if !has_attempts_left && !state.retry {
         return Ok(false);
     }
@@ -216,7 +216,7 @@ fn held_without_attempt(key: &Key, holder: Option<&Holder>) -> Error {
 pub struct PendingStop {
     client: Client,
     key: Key,
-    target: Record,
+    target: RunRecord,
     request: StopRequest,
 }
 
@@ -303,11 +303,11 @@ impl PendingStop {
         };
 
         let record = state.run.as_ref().filter(|latest| latest.fence == target.fence);
-        if record.is_some_and(Record::may_still_work) || state.lost == Some(target.fence) || run.duration.is_none() {
+        if record.is_some_and(RunRecord::may_still_work) || state.lost == Some(target.fence) || run.duration.is_none() {
             return Ok(Stopped::LockLost(run));
         }
 
-        let is_later_at_same_slot = |other: &RunInfo| other.fence > run.fence && micros(other.slot) == target.slot();
+        let is_later_at_same_slot = |other: &RunInfo| other.fence > run.fence && micros(other.slot) == target.slot;
         let is_next_planned = record.is_some() && may_get_another_attempt(client, key, state).await?;
         if is_next_planned || runs.iter().any(is_later_at_same_slot) {
             return Ok(Stopped::BetweenAttempts(run));
@@ -323,9 +323,9 @@ impl PendingStop {
         })
     }
 
-    fn timed_out(&self, run: &Record, is_accepted: bool) -> Error {
+    fn timed_out(&self, run: &RunRecord, is_accepted: bool) -> Error {
         let attempt = format!("the attempt of the job {:?} on {:?} (process {})", self.key, run.host, run.pid);
-        let message = match &run.error {
+        let message = match run.error() {
             Some(cause) if is_accepted && run.has_leftovers() => format!(
                 "{attempt} is still running: {cause}. Its slot gets no further attempt. Terminate those processes on \
                  that machine"

@@ -82,8 +82,8 @@ impl Visit<'_> {
 
         // Gaps refer to the stored schedule. Use ours if it's the same, or if the stored one can't be parsed.
         let parsed_schedule =
-            if self.plan.has_same_schedule(self.state) { None } else { Schedule::from_stored(stored_text) };
-        let schedule = parsed_schedule.as_ref().unwrap_or(&self.plan.schedule);
+            if self.plan.rules.has_same_schedule(self.state) { None } else { Schedule::from_stored(stored_text) };
+        let schedule = parsed_schedule.as_ref().unwrap_or(&self.plan.rules.schedule);
         let slots = self.slots(schedule)?;
         let findings = self.findings(&slots).await?;
 
@@ -102,14 +102,14 @@ impl Visit<'_> {
     }
 
     fn slots<'s>(&self, schedule: &'s Schedule) -> Result<Slots<'s>> {
-        let is_other_schedule = !self.plan.has_same_schedule(self.state);
+        let is_other_schedule = !self.plan.rules.has_same_schedule(self.state);
         let now = self.clock.now();
         // Round to the nearest slot, because the stored time may come from a machine with different time zone data.
         let expected = schedule.nearest(self.state.timetable.next)?;
         // `self.at` is a slot of our own schedule, and need not be one of the stored schedule.
         let present_time = if is_other_schedule { now } else { self.at };
         let (present, next) = schedule.around(present_time)?;
-        let our_previous_slot = self.plan.schedule.slot_before(self.at)?;
+        let our_previous_slot = self.plan.rules.schedule.slot_before(self.at)?;
         Ok(Slots { schedule, is_other_schedule, now, expected, present, next, our_previous_slot })
     }
 
@@ -165,10 +165,10 @@ impl Visit<'_> {
         }
 
         // For a run without a recorded end, we only know that it has started.
-        let ended = run.ended.unwrap_or(run.started);
+        let ended = run.ended().unwrap_or(run.started);
         // The slot in which the run ended could still have started afterwards, so only earlier slots were blocked.
         let mut blocked_until = slots.containing(ended)?;
-        if let Some(allowed_delay) = self.plan.late {
+        if let Some(allowed_delay) = self.plan.rules.late {
             // Slots that had exceeded `late` by the time the run ended could no longer start.
             let oldest_startable_time = ended.saturating_sub(allowed_delay.as_micros() as Micros);
             blocked_until = blocked_until.max(oldest_startable_time);

@@ -13,18 +13,19 @@ const MAX_DOUBLINGS: u32 = 4;
 /// The maximum time reserved between the end of a wait and storing the attempt's start.
 const MAX_START_TIME: Duration = Duration::from_secs(5);
 
-/// How the other machines learn that an attempt has ended.
-#[derive(Clone, Copy)]
-pub(super) enum Others {
-    QueueForLock,
-    #[cfg_attr(not(feature = "internals"), expect(dead_code, reason = "only the command polls the lock"))]
-    PollLock,
+/// What follows a job's schedule. We assume that the other machines are of the same kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// A program queues for the job's lock, and gives up after a permanent error.
+    Program,
+    /// A daemon polls the lock, because its runs take it themselves, and never gives up.
+    Daemon,
 }
 
 /// This machine's attempt, which has just failed.
 pub(super) struct OwnFailure<'a> {
     pub(super) delay: &'a Delay,
-    pub(super) others: Others,
+    pub(super) mode: Mode,
     pub(super) attempt: u32,
     pub(super) attempts: u32,
     /// This machine's failures in the slot, including this one.
@@ -63,9 +64,9 @@ impl OwnFailure<'_> {
     fn shortest_wait(&self, attempt: u32, from_now: Duration) -> Duration {
         let time_left = self.time_left.saturating_sub(from_now);
         let wait = self.delay.after_own(attempt, time_left);
-        match self.others {
-            Others::QueueForLock => wait,
-            Others::PollLock => {
+        match self.mode {
+            Mode::Program => wait,
+            Mode::Daemon => {
                 let two_reads_of_lock = 2 * lock_poll_interval(self.busy_for + from_now);
                 wait.max(two_reads_of_lock.min(time_left / 2))
             }

@@ -3,8 +3,6 @@
 //! The attempt *accepts* a request by storing itself as the last attempt of its slot, and only then stops the work. No
 //! release starts another attempt after that, even if this machine dies during the grace period.
 
-#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +14,9 @@ use crate::job::operator::stop::{DEFAULT_GRACE, MAX_GRACE};
 use crate::job::plan::Plan;
 use crate::job::stored::forgotten;
 use crate::job::stored::logs::Forgotten;
-use crate::job::stored::state::{MAX_ROUNDS, Record, State, StopRequest, contended};
+use crate::job::stored::notes::{MAX_ROUNDS, contended};
+use crate::job::stored::run_record::{RunRecord, StopRequest};
+use crate::job::stored::state::State;
 use crate::job::stored::wake::{STOP_POLL_INTERVAL, Sleeper};
 
 /// An attempt that is shorter than this never reads the list of changed jobs.
@@ -57,7 +57,7 @@ pub enum Heard {
 pub struct StopListener {
     client: Client,
     key: Key,
-    run: Record,
+    run: RunRecord,
     accepted: Accepted,
     forgotten: Forgotten,
     default_grace: Duration,
@@ -70,7 +70,7 @@ pub struct StopListener {
 }
 
 impl StopListener {
-    pub(super) fn new(plan: &Plan, run: Record, accepted: Accepted, forgotten: Forgotten) -> Self {
+    pub(super) fn new(plan: &Plan, run: RunRecord, accepted: Accepted, forgotten: Forgotten) -> Self {
         Self {
             client: plan.client.clone(),
             key: plan.key.clone(),
@@ -90,7 +90,6 @@ impl StopListener {
     }
 
     /// Raises the grace period that applies if the operator doesn't specify one.
-    #[cfg(feature = "internals")]
     pub fn with_grace_of_at_least(self, grace: Duration) -> Self {
         Self { default_grace: self.default_grace.max(grace), ..self }
     }
@@ -121,14 +120,10 @@ impl StopListener {
         heard.unwrap_or(Heard::Unknown)
     }
 
-    /// The attempt's end checks this too, but a restart may have lost the list of forgotten jobs by then.
+    /// The attempt's end checks this too, but the store may have lost the list of forgotten jobs by then.
     async fn check_if_forgotten(&self) {
         let Self { client, key, .. } = self;
-        let can_lose_list = client.store().capabilities().incarnation.is_some();
-        if can_lose_list
-            && !self.forgotten.is_set()
-            && matches!(forgotten::since(client, key, self.run.started).await, Ok(true))
-        {
+        if !self.forgotten.is_set() && matches!(forgotten::since(client, key, self.run.started).await, Ok(true)) {
             self.forgotten.set();
         }
     }
@@ -136,7 +131,7 @@ impl StopListener {
     async fn read_and_accept(&self) -> Result<Heard> {
         let Self { client, key, .. } = self;
         let mut state = State::poll(client, key).await?.unwrap_or_default();
-        if state.same_run_mut(&self.run).is_none() {
+        if state.run.as_ref().is_none_or(|latest| latest.id() < self.run.id()) {
             self.check_if_forgotten().await;
         }
         for _ in 0..MAX_ROUNDS {

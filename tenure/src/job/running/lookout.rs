@@ -1,12 +1,15 @@
 //! Notices that a job has stopped, from a machine that doesn't run it.
 //!
-//! Unlike a scheduler, a lookout never changes an existing job's state. It leaves the job's alerts alone until the job
+//! Unlike a scheduler, a lookout only changes an existing job's state to restore it after a loss. It leaves the job's alerts alone until the job
 //! is stuck, so that it doesn't take them from the hooks of the job's own machines.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tokio::sync::Mutex;
 
+use super::restore::{Backup, Repair};
 use super::slot::Slot;
 use crate::base::env::Moment;
 use crate::base::error::Result;
@@ -16,8 +19,8 @@ use crate::job::stored::gaps::{Entry, Fallback, GapReason, Gaps};
 use crate::job::stored::holder::lock_info;
 use crate::job::stored::info::{Observed, observe_run};
 use crate::job::stored::pause::Pause;
-use crate::job::stored::state::State;
-use crate::job::stored::wake::MAX_SLEEP;
+use crate::job::stored::state::{State, Timetable};
+use crate::job::stored::wake::{MAX_SLEEP, Sleeper};
 use crate::job::time::clock::{Clock, MAX_SKEW, possible_skew};
 use crate::job::time::schedule::Schedule;
 use crate::record::Micros;
@@ -28,6 +31,8 @@ const NO_MACHINE: Fallback =
 /// Bounds on how long the job's own machines get to store it, start it or report it.
 const MIN_PATIENCE: Duration = Duration::from_secs(5);
 const MAX_PATIENCE: Duration = Duration::from_secs(30);
+/// How long it usually takes them to record the start of a slot.
+const TIME_TO_START: Duration = Duration::from_secs(2);
 /// After an outage, they get this long to reconnect.
 const AFTER_OUTAGE: Duration = Duration::from_secs(60);
 /// Other requests may keep failing, as on a ring with a dead node. That only delays an alert for this long.
@@ -44,6 +49,8 @@ pub enum IfMissing {
     CreateOnce,
     /// Nothing, because only the job's own host may create it.
     Ignore,
+    /// Stops watching, because no other host would create it.
+    Stop,
 }
 
 /// Something that we only act on if the next look finds it unchanged.
@@ -56,8 +63,13 @@ enum Finding {
 
 /// Watches one job that only other machines run.
 #[derive(Debug)]
-pub struct Lookout<'a> {
-    plan: &'a Plan,
+pub struct Lookout {
+    plan: Arc<Plan>,
+    /// Why the job has no machine, if we know.
+    cause: Option<String>,
+    backup: Backup,
+    /// Whether the job is worth restoring. One that we [create once](IfMissing::CreateOnce) never runs.
+    keeps_backup: bool,
     if_missing: IfMissing,
     suspected: Option<Finding>,
     /// The start of the current streak of successful looks that all made the `suspected` finding.
@@ -67,16 +79,55 @@ pub struct Lookout<'a> {
     extend_gap_at: Option<Micros>,
 }
 
-impl<'a> Lookout<'a> {
+impl Lookout {
     /// Does nothing until [`look`](Self::look) is called.
-    pub fn new(plan: &'a Plan, if_missing: IfMissing) -> Self {
+    pub fn new(plan: &Arc<Plan>, if_missing: IfMissing) -> Self {
         Self {
-            plan,
+            plan: plan.clone(),
+            cause: None,
+            backup: Backup::default(),
+            keeps_backup: if_missing != IfMissing::CreateOnce,
             if_missing,
             suspected: None,
             suspected_since: Moment::default(),
             reported: None,
             extend_gap_at: None,
+        }
+    }
+
+    /// Sets the cause for the slots that the job misses.
+    #[must_use]
+    pub fn with_cause(self, cause: String) -> Self {
+        Self { cause: Some(cause), ..self }
+    }
+
+    /// Keeps [looking](Self::look), each time while holding `turn`. This only returns with [`IfMissing::Stop`].
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub async fn keep_watching(&mut self, turn: &Mutex<()>) {
+        let plan = self.plan.clone();
+        let mut sleeper = Sleeper::default();
+        loop {
+            let own_turn = turn.lock().await;
+            let wait = self.look().await;
+            drop(own_turn);
+            if wait == Duration::MAX {
+                return;
+            }
+
+            // Either event may mean that the job is lost. A finding has to last for the whole wait, though.
+            let may_wake = self.suspected.is_none();
+            tokio::select! {
+                biased;
+                () = plan.env().sleep(wait) => {}
+                () = sleeper.until_changed(&plan.client, &plan.key), if may_wake => {}
+                () = self.backup.until_restart(&plan), if may_wake => {}
+            }
+            if sleeper.take_change() {
+                self.backup.discard_if_forgotten(&plan).await;
+            }
         }
     }
 
@@ -95,7 +146,8 @@ impl<'a> Lookout<'a> {
 
     fn try_look(&mut self) -> BoxFuture<'_, Result<Duration>> {
         Box::pin(async move {
-            let Plan { client, key, alerts, .. } = self.plan;
+            let plan = self.plan.clone();
+            let Plan { client, key, alerts, .. } = &*plan;
             let earlier = self.suspected.take();
             // The time comes first. Otherwise a slot could start between the two reads, and look missed.
             let clock = match Clock::recent(client) {
@@ -103,7 +155,19 @@ impl<'a> Lookout<'a> {
                 None => Clock::of_store(client, key).await?,
             };
             let now = clock.now();
-            let Some(state) = State::peek(client, key).await? else { return self.on_missing(earlier, clock).await };
+            let stored = State::peek(client, key).await?;
+            let (state, was_lost) = match self.backup.repair(&plan, stored, now).await? {
+                Repair::Done { state, was_lost } => (state, was_lost),
+                Repair::RetryIn(time) => return Ok(time),
+            };
+            let Some(state) = state else { return self.on_missing(earlier, clock).await };
+            if self.keeps_backup {
+                self.backup.save(&plan, &state, now).await?;
+            }
+            if was_lost {
+                // The gap is probably gone too.
+                self.reported = None;
+            }
             if self.if_missing == IfMissing::CreateOnce {
                 self.if_missing = IfMissing::Ignore;
             }
@@ -123,8 +187,15 @@ impl<'a> Lookout<'a> {
             };
             let Some(finding) = self.examine(&observed, &pause, now).await? else {
                 alerts.leave_incident_to_others();
-                let time_left = clock.until(state.timetable.overdue + 1);
-                let is_paused = now > state.timetable.overdue;
+                // A backup from before the slot would make it run again, so read the job as soon as it has started.
+                let Timetable { next, overdue, .. } = state.timetable;
+                let mut time_left =
+                    if now < next { clock.until(next) + TIME_TO_START } else { clock.until(overdue + 1) };
+                // One from the middle of an attempt would make it look interrupted.
+                if let Some(run) = state.run.as_ref().filter(|run| !run.has_ended()) {
+                    time_left = time_left.min(clock.since(run.started));
+                }
+                let is_paused = now > overdue;
                 return Ok(if is_paused { MAX_SLEEP } else { time_left.clamp(MIN_PATIENCE, MAX_SLEEP) });
             };
 
@@ -149,12 +220,14 @@ impl<'a> Lookout<'a> {
 
     async fn on_missing(&mut self, earlier: Option<Finding>, clock: Clock) -> Result<Duration> {
         self.reported = None;
-        if self.if_missing == IfMissing::Ignore {
-            return Ok(AFTER_ALERT);
+        match self.if_missing {
+            IfMissing::Ignore => return Ok(AFTER_ALERT),
+            IfMissing::Stop => return Ok(Duration::MAX),
+            IfMissing::Create | IfMissing::CreateOnce => {}
         }
         // The job's own machine goes first, since it may choose the time zone, or restore what the store has lost.
         if earlier == Some(Finding::Missing) {
-            let slot = Slot::containing(self.plan, clock.now(), clock)?;
+            let slot = Slot::containing(&self.plan, clock.now(), clock)?;
             let lag = Duration::ZERO;
             slot.ensure_schedule_stored(None, slot.at, lag).await?;
         } else {
@@ -196,7 +269,7 @@ impl<'a> Lookout<'a> {
     /// If a success has followed even the latest slot, as after a long run, the gap doesn't make the job fail. This then
     /// returns the next slot, which will.
     async fn record_gap(&self, state: &State, pause: &Pause, now: Micros, is_locked: bool) -> Result<Option<Micros>> {
-        let Plan { client, key, alerts, .. } = self.plan;
+        let Plan { client, key, alerts, .. } = &*self.plan;
         let Some(schedule) = Schedule::from_stored(&state.timetable.schedule) else { return Ok(None) };
         let slots = schedule.nearest(state.timetable.next)?..now;
         let (latest_slot, next_slot) = schedule.around(now.saturating_sub(1))?;
@@ -204,8 +277,11 @@ impl<'a> Lookout<'a> {
 
         let mut causes = vec![Entry::cause_without_detail(pause.span(), GapReason::Paused)];
         if let Some(run) = run {
-            let blocked_until = schedule.slot_at(run.ended.unwrap_or(run.started).min(now))?;
+            let blocked_until = schedule.slot_at(run.ended().unwrap_or(run.started).min(now))?;
             causes.push(Entry::cause(run.started..blocked_until, GapReason::Busy, Some(&run.describe())));
+        }
+        if let Some(cause) = self.cause.as_ref().filter(|_| !is_locked) {
+            causes.push(Entry::cause(slots.clone(), GapReason::NotStarted, Some(cause)));
         }
         let fallback = if is_locked { Fallback { reason: GapReason::Busy, detail: None } } else { NO_MACHINE };
         let add_slots = |gaps: &mut Gaps| {

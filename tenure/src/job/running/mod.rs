@@ -1,28 +1,40 @@
-//! Runs a job, from the moment a slot is due until the attempt's result is recorded. Start reading at `slot.rs`.
+//! Runs a job, from the moment a slot is due until the attempt's result is recorded. Programs, `tenure run` and
+//! `tenure cron` share three pieces: `decide.rs` says what may start, `follow.rs` is the schedule's loop, and
+//! `sequence.rs` makes an attempt. Start reading there.
 //!
-//! `scheduler.rs` waits for a slot, `next.rs` and `zone_data.rs` decide which attempt may start, `run.rs` runs the
-//! work while `listener.rs` waits for a stop, and `attempt.rs` records the result. After a failure, `head_start.rs`
-//! lets the other machines go first. `account.rs` and `obstacle.rs` work out why slots didn't run.
-//! `other_apps.rs` notices another application's attempts, and `restore.rs` repairs a job after its server has lost
-//! data. `runner.rs` puts these together for a program, whose work learns of a stop or a shutdown through `ending.rs`.
-//! `lookout.rs` takes the place of the scheduler on a machine that doesn't run the job.
+//! | Part | Files |
+//! | --- | --- |
+//! | Deciding | `slot.rs` supplies what the store has, and `memory.rs` and `zone_data.rs` the rest. `account.rs` and `obstacle.rs` work out why slots didn't run |
+//! | Following | `scheduler.rs` waits, `reader.rs` reads the job, `restore.rs` repairs it, and `news.rs` asks for alerts. `trouble.rs`, `other_apps.rs` and `duplicates.rs` raise notices. After a failure, `head_start.rs` lets the other machines go first |
+//! | An attempt | `begin.rs`, `attempt.rs` and `end.rs` record it, while `listener.rs` waits for a stop |
+//! | A program | `runner.rs` drives the job, and `closure.rs` runs its work, which sees `run.rs` and `ending.rs` |
+//! | Other machines | `lookout.rs` takes the place of the scheduler where the job doesn't run |
 //!
 //! This module may depend on any other part of `job`.
 
 mod account;
 pub(super) mod attempt;
+pub(super) mod begin;
+mod closure;
+pub(super) mod decide;
+mod duplicates;
+pub(super) mod end;
 mod ending;
-mod head_start;
+pub(super) mod follow;
+pub(super) mod head_start;
 pub(super) mod listener;
-#[cfg(feature = "internals")]
 pub(super) mod lookout;
-pub(super) mod next;
+mod memory;
+mod news;
 pub(super) mod notice;
 mod obstacle;
 mod other_apps;
+mod reader;
 mod restore;
 pub(super) mod run;
 pub(super) mod runner;
 pub(super) mod scheduler;
+pub(super) mod sequence;
 pub(super) mod slot;
+pub(super) mod trouble;
 mod zone_data;

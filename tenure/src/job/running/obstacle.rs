@@ -8,7 +8,7 @@ use crate::base::error::Result;
 use crate::job::plan::Plan;
 use crate::job::stored::gaps::{Entry, GapReason};
 use crate::job::stored::holder::lock_info;
-use crate::job::stored::state::Record;
+use crate::job::stored::run_record::RunRecord;
 use crate::job::time::clock::Clock;
 use crate::record::{Micros, RequestId};
 
@@ -65,7 +65,7 @@ impl Obstacle {
 
     /// Returns this obstacle as the cause for the slots in `time`. If the obstacle is a lock that `run`, the latest
     /// attempt, failed to release, the cause blames the store.
-    pub(super) fn cause(&self, time: Range<Micros>, run: Option<&Record>, clock: &Clock) -> Entry {
+    pub(super) fn cause(&self, time: Range<Micros>, run: Option<&RunRecord>, clock: &Clock) -> Entry {
         if let Some(run) = run
             && self.is_unreleased_lock_of(run, clock)
         {
@@ -76,9 +76,9 @@ impl Obstacle {
     }
 
     /// Whether this is the lock of `run`, and should have been released by the time we saw it.
-    fn is_unreleased_lock_of(&self, run: &Record, clock: &Clock) -> bool {
+    fn is_unreleased_lock_of(&self, run: &RunRecord, clock: &Clock) -> bool {
         let Some(holder) = self.holder else { return false };
-        let Some(ended) = run.ended else { return false };
+        let Some(ended) = run.ended() else { return false };
         if run.has_leftovers() {
             return false;
         }

@@ -11,7 +11,8 @@ use crate::job::plan::Plan;
 use crate::job::stored::companion::Part;
 use crate::job::stored::conflict::Conflict;
 use crate::job::stored::kept::Kept;
-use crate::job::stored::state::{AttemptId, Record, State};
+use crate::job::stored::run_record::{AttemptId, RunRecord};
+use crate::job::stored::state::State;
 use crate::job::time::clock::MAX_SKEW;
 use crate::record::Micros;
 
@@ -39,18 +40,41 @@ struct Reported {
 
 impl OtherApps {
     /// Checks the latest attempt. Call this after each read of the job, with the current `slot`.
-    pub(super) async fn check(&mut self, slot: &Slot<'_>, state: &State) -> Option<Notice> {
-        let Plan { client, key, app, .. } = slot.plan;
-        if !self.has_read_job {
-            self.has_read_job = true;
-            self.inherited = state.run.as_ref().map(Record::id);
+    pub(super) async fn check(&mut self, slot: &Slot, state: &State) -> Option<Notice> {
+        match self.check_latest_attempt(slot, state).await {
+            Some(notice) => Some(notice),
+            None => self.check_end(slot).await,
+        }
+    }
+
+    async fn check_end(&mut self, slot: &Slot) -> Option<Notice> {
+        let Plan { client, key, .. } = &*slot.plan;
+        let is_over = || self.conflict.local_copy().is_none_or(|conflict| conflict.until <= slot.clock.now());
+        if !self.reported.as_ref()?.has_recurred || !is_over() {
+            return None;
         }
 
-        let ours = app.as_deref()?;
+        // If we have won the latest slots, only the other application has seen the conflict go on.
+        self.conflict.sync(client, key, Part::Conflict).await.ok()?;
+        if !is_over() {
+            return None;
+        }
+        self.reported = None;
+        Some(Notice::ConflictEnded { other_job: None })
+    }
+
+    async fn check_latest_attempt(&mut self, slot: &Slot, state: &State) -> Option<Notice> {
+        let Plan { client, key, alerts, .. } = &*slot.plan;
+        if !self.has_read_job {
+            self.has_read_job = true;
+            self.inherited = state.run.as_ref().map(RunRecord::id);
+        }
+
+        let ours = alerts.app.as_deref()?;
         let run = state.run.as_ref().filter(|run| !run.is_triggered() && Some(run.id()) != self.inherited)?;
         let theirs = run.app.as_deref().filter(|theirs| *theirs != ours)?;
         let apps = [ours.min(theirs), ours.max(theirs)];
-        let seen = Conflict::at_slot(run.slot(), apps, time_of_next_sign(slot, run)?);
+        let seen = Conflict::at_slot(run.slot, apps, time_of_next_sign(slot, run)?);
         if self.written.as_ref() == Some(&seen) {
             return None;
         }
@@ -63,7 +87,9 @@ impl OtherApps {
 
         let conflict = self.conflict.local_copy()?;
         let report = Some(Reported { first_slot: conflict.first_slot, has_recurred: conflict.has_recurred() });
-        if self.reported == report {
+        // An alert's incident stays open until the conflict is over.
+        let has_alerted = self.reported.as_ref().is_some_and(|reported| reported.has_recurred);
+        if self.reported == report || has_alerted {
             return None;
         }
         self.reported = report;
@@ -74,7 +100,7 @@ impl OtherApps {
              job is moving between them, give it a different name in each"
         );
         Some(if conflict.has_recurred() {
-            Notice::Conflict { slot: to_system_time(run.slot()), cause: format!("once again, {cause}") }
+            Notice::Conflict { other_job: None, slot: to_system_time(run.slot), cause: format!("once again, {cause}") }
         } else {
             Notice::OtherApp(cause)
         })
@@ -82,9 +108,9 @@ impl OtherApps {
 }
 
 /// Returns the time by which an ongoing conflict would show up again: shortly after the first slot following `run`.
-fn time_of_next_sign(present: &Slot<'_>, run: &Record) -> Option<Micros> {
-    let busy_until = run.ended.unwrap_or(present.at).max(run.slot());
-    let (slot, next) = present.plan.schedule.around(busy_until).ok()?;
+fn time_of_next_sign(present: &Slot, run: &RunRecord) -> Option<Micros> {
+    let busy_until = run.ended().unwrap_or(present.at).max(run.slot);
+    let (slot, next) = present.plan.rules.schedule.around(busy_until).ok()?;
     let margin = Duration::from_micros(next - slot).clamp(SHORTEST_MARGIN, MAX_SKEW);
     Some(next + margin.as_micros() as Micros)
 }

@@ -1,27 +1,34 @@
-//! Writes a job's state and pause back after its server has restarted and lost them.
+//! Writes a job's state and pause back after the store has lost them, as in a restart, a failover or a `FLUSHDB`.
 //!
-//! Without this, a slot that had already run would run again, and a paused job would resume.
+//! Without this, a slot that had already run would run again, and a paused job would resume. Whatever is missing was
+//! lost, unless an operator [forgot](crate::job::stored::forgotten) the job.
 
 use std::future::pending;
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::time::Duration;
 
 use super::notice::Notice;
+use crate::base::env::Moment;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::job::plan::Plan;
 use crate::job::stored::companion::{Part, unless_its_server_is_down};
-use crate::job::stored::forgotten;
 use crate::job::stored::pause::SavedPause;
 use crate::job::stored::state::State;
+use crate::job::stored::{forgotten, wake};
 use crate::job::time::clock::timestamp;
 use crate::record::{Micros, RequestId};
 use crate::store::{Incarnation, Watch};
 
-/// What a scheduler last read of its job. It stays empty unless the store's server can lose data in a restart.
+/// Long enough for the job's other schedulers to be [woken](wake).
+const TIME_FOR_BETTER_COPY: Duration = Duration::from_secs(3);
+
+/// What a scheduler or a lookout last read of its job.
 #[derive(Debug, Default)]
 pub(super) struct Backup {
     saved: Option<Saved>,
-    /// The server process from which the scheduler first read the job.
-    first_incarnation: Option<u64>,
+    /// The server process from which the job was first read.
+    first_server: Option<Server>,
     /// These wake when the client has reconnected, which it does without waiting for a request while they exist. A ring
     /// may have the state and the pause on different servers.
     reconnects: Option<[Watch; 2]>,
@@ -29,6 +36,8 @@ pub(super) struct Backup {
     is_pause_stale: bool,
     /// A restore can be interrupted after its write, and the next one then finds nothing missing.
     is_loss_unreported: bool,
+    /// Until then we leave a lost job to machines with a better copy.
+    others_first_until: Option<Moment>,
 }
 
 #[derive(Debug)]
@@ -36,80 +45,92 @@ struct Saved {
     state: State,
     /// `None` if its server was down.
     pause: Option<SavedPause>,
-    origin: Origin,
-}
-
-/// Where and when a state was read.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Origin {
-    incarnation: u64,
+    server: Server,
     /// A time before the read, on the store's clock.
     time: Micros,
 }
 
-impl Origin {
-    /// Returns `None` if the store needs no backup.
-    pub(super) fn of_read_at(plan: &Plan, time: Micros) -> Option<Self> {
-        incarnation(plan).map(|server| Self { incarnation: server.id, time })
+/// One life of the store's server, if it's one that can lose data in a restart.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Server(Option<u64>);
+
+impl Server {
+    pub(super) fn current(plan: &Plan) -> Self {
+        Self(incarnation(plan).map(|server| server.id))
     }
 
     pub(super) fn has_restarted(self, plan: &Plan) -> bool {
-        incarnation(plan).is_some_and(|server| server.id != self.incarnation)
-    }
-
-    /// Returns whether data that was read here, and is now missing, was deleted by an operator.
-    pub(super) async fn is_forgotten(self, plan: &Plan) -> Result<bool> {
-        let Plan { client, key, .. } = plan;
-        // Without a restart, only `forget` removes anything.
-        if !self.has_restarted(plan) {
-            return Ok(true);
-        }
-        let is_listed = || forgotten::since(client, key, self.time);
-        Ok(unless_its_server_is_down(client, key, is_listed).await? == Some(true))
+        self != Self::current(plan)
     }
 }
 
+/// The result of [`Backup::repair`].
+#[expect(clippy::large_enum_variant, reason = "it is never stored")]
+pub(super) enum Repair {
+    Done {
+        /// What is stored now.
+        state: Option<State>,
+        /// Whether we had to write something back, which raises an alert.
+        was_lost: bool,
+    },
+    /// The job is lost, but another machine goes first. Try again after this time.
+    RetryIn(Duration),
+}
+
 impl Backup {
-    pub(super) fn is_empty(&self) -> bool {
-        self.saved.is_none()
-    }
-
-    /// Whether the scheduler was already running before the server last restarted.
+    /// Whether we were already running before the server last restarted.
     pub(super) fn has_survived_restart(&self, plan: &Plan) -> bool {
-        self.first_incarnation != incarnation(plan).map(|server| server.id)
+        self.first_server.is_some_and(|server| server.has_restarted(plan))
     }
 
-    pub(super) async fn save(&mut self, plan: &Plan, state: &State, origin: Origin) -> Result<()> {
+    /// Whether our copy shows an attempt in progress.
+    pub(super) fn has_unfinished_run(&self) -> bool {
+        self.saved.as_ref().is_some_and(|saved| saved.state.has_unfinished_run())
+    }
+
+    /// Whether the job may be paused, as far as we know without a request.
+    pub(super) fn may_be_paused(&self, now: Micros) -> bool {
+        let pause = self.saved.as_ref().and_then(|saved| saved.pause.as_ref());
+        self.is_pause_stale || pause.is_none_or(|pause| pause.lasts_at(now))
+    }
+
+    /// Keeps a copy of the `state`, which was read after `time`, and of the job's pause.
+    pub(super) async fn save(&mut self, plan: &Plan, state: &State, time: Micros) -> Result<()> {
         let Plan { client, key, .. } = plan;
-        self.first_incarnation.get_or_insert(origin.incarnation);
-        let store = &client.core.store;
-        let watch = |key: &Key| store.inner.watch(key, RequestId::new(store.env.random_bits()));
-        self.reconnects.get_or_insert_with(|| [watch(key), watch(&Part::Pause.key(key))]);
+        let server = Server::current(plan);
+        self.first_server.get_or_insert(server);
+        if server.0.is_some() {
+            let store = &client.core.store;
+            let watch = |key: &Key| store.inner.watch(key, RequestId::new(store.env.random_bits()));
+            self.reconnects.get_or_insert_with(|| [watch(key), watch(&Part::Pause.key(key))]);
+        }
 
         // Reading the pause every time would add a request a minute to each idle job.
         let mut pause = self.saved.as_ref().and_then(|saved| saved.pause.clone());
-        let may_have_changed = self.saved.as_ref().is_none_or(|saved| {
-            saved.state.paused_until != state.paused_until || saved.origin.incarnation != origin.incarnation
-        });
+        let may_have_changed = self
+            .saved
+            .as_ref()
+            .is_none_or(|saved| saved.state.paused_until != state.paused_until || saved.server != server);
         if may_have_changed || self.is_pause_stale {
             let read = unless_its_server_is_down(client, key, || SavedPause::read(client, key)).await?;
-            if read.is_some() && !origin.has_restarted(plan) {
+            if read.is_some() && !server.has_restarted(plan) {
                 pause = read;
                 self.is_pause_stale = false;
             }
         }
 
-        self.saved = Some(Saved { state: state.clone(), pause, origin });
+        self.saved = Some(Saved { state: state.clone(), pause, server, time });
         Ok(())
     }
 
     /// Call this when an operator has changed the job. If the job was forgotten, this discards the backup and returns
-    /// `true`, so that a later restart can't bring the job back.
+    /// `true`, so that a later loss can't bring the job back.
     pub(super) async fn discard_if_forgotten(&mut self, plan: &Plan) -> bool {
+        let Plan { client, key, .. } = plan;
         self.is_pause_stale = true;
         let Some(saved) = &self.saved else { return false };
-        let is_gone = matches!(State::read(&plan.client, &plan.key).await, Ok(None));
-        let is_forgotten = is_gone && !saved.origin.has_restarted(plan);
+        let is_gone = matches!(State::read(client, key).await, Ok(None));
+        let is_forgotten = is_gone && matches!(forgotten::since(client, key, saved.time).await, Ok(true));
         if is_forgotten {
             self.saved = None;
         }
@@ -127,30 +148,55 @@ impl Backup {
                 _ = of_state.next() => {}
                 _ = of_pause.next() => {}
             }
-            if saved.origin.has_restarted(plan) {
+            if saved.server.has_restarted(plan) {
                 return;
             }
         }
     }
 
-    /// Writes back whatever the server has lost, given the state that was just read. Returns what is stored now.
-    pub(super) async fn restore(&mut self, plan: &Plan, mut stored: Option<State>) -> Result<Option<State>> {
-        let Plan { client, key, .. } = plan;
-        let Some(saved) = &self.saved else { return Ok(stored) };
-        let mut lost_pause = saved.lost_pause(plan).await?;
-        if lost_pause.is_some() || saved.origin.has_restarted(plan) {
-            // The reads so far may have been answered before the restart.
-            stored = State::read(client, key).await?;
-            lost_pause = saved.lost_pause(plan).await?;
+    /// Writes back whatever the store has lost, given the state that was just read during `slot`.
+    pub(super) async fn repair(&mut self, plan: &Plan, stored: Option<State>, slot: Micros) -> Result<Repair> {
+        let alerts = &plan.alerts;
+        let state = match self.write_back(plan, stored).await? {
+            Continue(state) => state,
+            Break(time) => return Ok(Repair::RetryIn(time)),
+        };
+        self.others_first_until = None;
+        let was_lost = state.is_some() && self.is_loss_unreported;
+        if let Some(state) = state.as_ref().filter(|_| was_lost) {
+            if state.has_unfinished_run() {
+                // A machine with a better copy may still be reconnecting.
+                alerts.late_results.expect();
+            }
+            alerts.ensure_marks(state).await;
+            alerts.add_data_loss(slot);
+            self.is_loss_unreported = false;
         }
-        let is_state_lost = stored.as_ref().is_none_or(|stored| stored.version() < saved.state.version());
-        if !is_state_lost && lost_pause.is_none() {
-            return Ok(stored);
+        Ok(Repair::Done { state, was_lost })
+    }
+
+    /// Continues with the job's state, or breaks with the time to wait.
+    async fn write_back(&mut self, plan: &Plan, stored: Option<State>) -> Result<ControlFlow<Duration, Option<State>>> {
+        let Plan { client, key, .. } = plan;
+        let Some(saved) = &self.saved else { return Ok(Continue(stored)) };
+        let is_doubtful = saved.is_newer_than(stored.as_ref()) || saved.server.has_restarted(plan);
+        let is_paused = saved.pause.as_ref().is_some_and(|pause| pause.lasts_at(saved.time));
+        // If the pause has a server of its own, this read may be the first to reach its new process.
+        if !is_doubtful && (!is_paused || saved.lost_pause(plan).await?.is_none()) && !saved.server.has_restarted(plan)
+        {
+            return Ok(Continue(stored));
         }
 
-        if saved.origin.is_forgotten(plan).await? {
+        // The reads so far may have been answered before the loss.
+        let stored = State::read(client, key).await?;
+        let lost_pause = saved.lost_pause(plan).await?;
+        let is_state_lost = saved.is_newer_than(stored.as_ref());
+        if !is_state_lost && lost_pause.is_none() {
+            return Ok(Continue(stored));
+        }
+        if forgotten::since(client, key, saved.time).await? {
             self.saved = None;
-            return Ok(stored);
+            return Ok(Continue(stored));
         }
 
         self.is_loss_unreported = true;
@@ -158,37 +204,41 @@ impl Backup {
         if let Some(pause) = lost_pause {
             pause.write(client, key).await?;
         }
-        if is_state_lost {
-            // An operator's request may have been carried out since our read.
-            let state = State { retry: false, trigger: None, ..saved.state.clone() };
-            stored = Some(state.write_if_newer(client, key).await?);
+        if !is_state_lost {
+            return Ok(Continue(stored));
         }
-        Ok(stored)
-    }
-
-    /// Returns `true` once for each loss that [`restore`](Self::restore) has repaired.
-    pub(super) fn take_loss(&mut self) -> bool {
-        std::mem::take(&mut self.is_loss_unreported)
+        if saved.state.has_unfinished_run() {
+            // That attempt may have ended since our read, and would look interrupted. Its machine then has a better copy.
+            if self.others_first_until.is_none() {
+                wake::announce(client, key).await;
+            }
+            let now = plan.env().now();
+            let until = *self.others_first_until.get_or_insert(now + TIME_FOR_BETTER_COPY);
+            if now < until {
+                return Ok(Break(until - now));
+            }
+        }
+        // An operator's request may have been carried out since our read, and the history may be gone.
+        let state = State { retry: false, trigger: None, page: None, ..saved.state.clone() };
+        Ok(Continue(Some(state.write_if_newer(client, key).await?)))
     }
 }
 
 impl Saved {
+    fn is_newer_than(&self, stored: Option<&State>) -> bool {
+        stored.is_none_or(|stored| stored.version() < self.state.version())
+    }
+
     /// Returns the saved pause if the store has an older one.
     async fn lost_pause(&self, plan: &Plan) -> Result<Option<&SavedPause>> {
         let Plan { client, key, .. } = plan;
         let Some(pause) = &self.pause else { return Ok(None) };
-        let is_paused = pause.lasts_at(self.origin.time);
-        let has_restarted = self.origin.has_restarted(plan);
         let check = || pause.is_lost(client, key);
-
-        let is_lost = if is_paused && has_restarted {
-            // A Cluster node refuses requests for a few seconds after it starts. The error makes the scheduler retry.
+        let is_lost = if pause.lasts_at(self.time) && self.server.has_restarted(plan) {
+            // A Cluster node refuses requests for a few seconds after it starts. The error makes the caller retry.
             check().await?
-        } else if is_paused || has_restarted {
-            // If the pause has a server of its own, this read may be the first to reach its new process.
-            unless_its_server_is_down(client, key, check).await? == Some(true)
         } else {
-            false
+            unless_its_server_is_down(client, key, check).await? == Some(true)
         };
         Ok(is_lost.then_some(pause))
     }

@@ -1,4 +1,4 @@
-//! Runs a job inside a program, either on its schedule or once. The CLI has its own equivalent.
+//! Runs a job inside a program, either on its schedule or once.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -6,13 +6,17 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use tokio::sync::oneshot;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::sync::{oneshot, watch};
 
+use super::closure::{Call, ClosureWork, serve};
 use super::ending::Shutdown;
-use super::next::Skip;
+use super::follow::{Launcher, follow};
+use super::head_start::Mode;
 use super::notice::Notice;
-use super::run::{Outcome, Run, Turn, make_attempt};
-use super::scheduler::Scheduler;
+use super::run::{Outcome, Run};
+use super::scheduler::{Launch, Order};
+use super::sequence::{Turn, attempt};
 use super::slot::Slot;
 use crate::base::duration;
 use crate::base::env::{Executor, Started};
@@ -24,9 +28,8 @@ use crate::client::lock::Lock;
 use crate::job::alerts::callback::{Callback, Program};
 use crate::job::alerts::recipient::Recipient;
 use crate::job::plan::Plan;
-use crate::job::stored::gaps::GapReason;
 use crate::job::stored::wake::MAX_SLEEP;
-use crate::leader::work::{Severity, WorkError};
+use crate::leader::work::WorkError;
 
 /// Users filter their logs by this name, so it doesn't follow the module path.
 const LOG_TARGET: &str = "tenure::job";
@@ -43,78 +46,65 @@ pub(in crate::job) struct Runner {
     pub(in crate::job) on_change: Option<Callback>,
 }
 
+/// The result of one turn with the job's lock.
+enum Tried {
+    Over(Outcome),
+    /// No attempt may start for this long.
+    Delayed(Duration),
+}
+
+/// A job that has its closure.
+struct Running {
+    job: Runner,
+    calls: UnboundedSender<Call>,
+    shutdown: Shutdown,
+}
+
 impl Runner {
     /// Runs each slot that this machine gets, and reports the job's alerts, until the shutdown or a permanent error.
     pub(in crate::job) async fn keep_schedule<F>(
-        &self,
+        self,
         shutdown: BoxFuture<'static, ()>,
-        mut work: impl FnMut(Run) -> F,
+        work: impl FnMut(Run) -> F,
     ) -> Result<()>
     where
         F: Future<Output = Result<(), WorkError>>,
     {
-        let Self { plan, lock, .. } = self;
-        let shutdown = Shutdown::new(&plan.client, shutdown);
-        let mut scheduler = Scheduler::new(plan);
-        let closing = &plan.client.core.closing;
-        let _delays_close = closing.wait_for(plan.client.options.op_timeout);
-
-        // A callback in flight keeps running after shutdown, because it may hold something that the last run needs.
-        let requested = shutdown.clone();
-        let program = self.recipient().until(async move { requested.until_requested().await }.boxed());
-        let reporting = self.start_reporting(program, pending().boxed());
-
-        while !shutdown.is_requested() {
-            let (slot, guard) = tokio::select! {
-                biased;
-                () = shutdown.until_requested() => break,
-                due = next_run(&mut scheduler, lock) => due?,
-            };
-            let _run_delays_close = closing.wait_for(self.ttl);
-
-            let log = |notice| log_notice(lock, notice);
-            // After the shutdown we neither record gaps nor claim alerts, because an operator may then delete the job or
-            // change its schedule.
-            let beside_attempt = async {
-                let time_to_next_slot = slot.until_next();
-                // Slots that come due while the run holds the lock can't start, so record them as gaps.
-                let record_gaps = scheduler.watch(time_to_next_slot, GapReason::Busy, log);
-                tokio::select! {
-                    biased;
-                    () = shutdown.until_requested() => {}
-                    never = record_gaps => never,
-                }
-                // Only the attempt may end the `select!` below.
-                pending().await
-            };
-
-            let outcome = tokio::select! {
-                biased;
-                outcome = make_attempt(&slot, guard, self.max_hold, &mut work, &shutdown) => outcome,
-                never = beside_attempt => never,
-            };
-            self.look_for_own_result(&outcome);
-            report_outcome(&mut scheduler, &slot, outcome, log)?;
-        }
-        plan.env().timeout(CALLBACK_AFTER_SHUTDOWN, reporting).await;
-        Ok(())
+        self.with_closure(shutdown, work, Running::keep_schedule).await
     }
 
     /// Tries the current slot once, and reports the alerts that are due in the meantime.
     pub(in crate::job) async fn run_once<F>(
-        &self,
+        self,
         timeout: Option<Duration>,
         work: impl FnOnce(Run) -> F,
     ) -> Result<Outcome>
     where
         F: Future<Output = Result<(), WorkError>>,
     {
-        let (running, run_ended) = oneshot::channel::<()>();
-        let reporting = self.start_reporting(self.recipient(), run_ended.map(drop).boxed());
-        let outcome = self.try_slot(timeout, work).await;
-        drop(running);
-        let _ = reporting.await;
-        outcome
+        let mut work = Some(work);
+        let call_once = move |run| work.take().expect("there is at most one attempt")(run);
+        self.with_closure(pending().boxed(), call_once, move |running| running.run_once(timeout)).await
+    }
+
+    async fn with_closure<T, F>(
+        self,
+        shutdown: BoxFuture<'static, ()>,
+        closure: impl FnMut(Run) -> F,
+        drive: impl FnOnce(Running) -> BoxFuture<'static, T>,
+    ) -> T
+    where
+        F: Future<Output = Result<(), WorkError>>,
+    {
+        let (calls, receiver) = unbounded_channel();
+        let shutdown = Shutdown::new(&self.plan.client, shutdown);
+        let driving = drive(Running { job: self, calls, shutdown });
+        // The closure comes first, so that it's dropped before the lock is released and the client may close.
+        tokio::select! {
+            biased;
+            never = serve(receiver, closure) => never,
+            result = driving => result,
+        }
     }
 
     fn recipient(&self) -> Program {
@@ -146,22 +136,66 @@ impl Runner {
         });
         Executor::Caller.start(|| report_alerts)
     }
+}
 
-    async fn try_slot<F>(&self, timeout: Option<Duration>, work: impl FnOnce(Run) -> F) -> Result<Outcome>
-    where
-        F: Future<Output = Result<(), WorkError>>,
-    {
-        let Self { plan, lock, .. } = self;
+impl Running {
+    fn keep_schedule(self) -> BoxFuture<'static, Result<()>> {
+        Box::pin(async move {
+            let plan = &self.job.plan;
+            let _delays_close = plan.client.core.closing.wait_for(plan.client.options.op_timeout);
+
+            // A callback in flight keeps running after shutdown, because it may hold something that the last run needs.
+            let requested = self.shutdown.clone();
+            let program = self.job.recipient().until(async move { requested.until_requested().await }.boxed());
+            let reporting = self.job.start_reporting(program, pending().boxed());
+
+            let (orders, receiver) = watch::channel(Some(Order::new(plan.clone())));
+            let end_at_shutdown = async {
+                self.shutdown.until_requested().await;
+                drop(orders);
+                pending::<!>().await
+            };
+            tokio::select! {
+                biased;
+                never = end_at_shutdown => never,
+                followed = follow(receiver, &self) => followed?,
+            }
+            plan.env().timeout(CALLBACK_AFTER_SHUTDOWN, reporting).await;
+            Ok(())
+        })
+    }
+
+    fn run_once(self, timeout: Option<Duration>) -> BoxFuture<'static, Result<Outcome>> {
+        Box::pin(async move {
+            let (running, run_ended) = oneshot::channel::<()>();
+            let reporting = self.job.start_reporting(self.job.recipient(), run_ended.map(drop).boxed());
+            let outcome = self.try_slot(timeout).await;
+            drop(running);
+            let _ = reporting.await;
+            outcome
+        })
+    }
+
+    /// Without a callback, a failure has already been logged.
+    fn has_callback_for(&self, tried: &Result<Tried>) -> bool {
+        match tried {
+            Ok(Tried::Over(Outcome::Skipped(_)) | Tried::Delayed(_)) => false,
+            Ok(Tried::Over(Outcome::Succeeded)) => self.job.on_change.is_some(),
+            Ok(Tried::Over(Outcome::Failed(_))) | Err(_) => self.job.on_change.is_some() || self.job.on_alert.is_some(),
+        }
+    }
+
+    async fn try_slot(&self, timeout: Option<Duration>) -> Result<Outcome> {
+        let Runner { plan, lock, .. } = &self.job;
         let env = plan.env();
         let now = to_system_time(env.wall());
-        let period = plan.schedule.period_at(now)?;
-        let longest_wait = timeout.unwrap_or(period);
+        let longest_wait = timeout.unwrap_or(plan.rules.schedule.period_at(now)?);
 
         let started_at = now;
         let mut slot = Slot::of_caller(plan, started_at, now, longest_wait).await?;
         let give_up_at = env.now() + longest_wait;
 
-        let skipped = slot.check(longest_wait, |notice| log_notice(lock, notice)).await?;
+        let skipped = slot.check(longest_wait, |notice| self.notify(notice)).await?;
         if plan.alerts.is_asked_for() {
             // Earlier calls may have left alerts.
             plan.alerts.look_again();
@@ -170,21 +204,17 @@ impl Runner {
             return Ok(Outcome::Skipped(skipped.skip));
         }
 
-        // Only the attempt that begins takes the work.
-        let mut work = Some(work);
-        let shutdown = Shutdown::new(&plan.client, pending().boxed());
         loop {
             let guard = lock_for_slot(lock, &slot, give_up_at - env.now()).await?;
-            let run_delays_close = plan.client.core.closing.wait_for(self.ttl);
             slot.catch_up(to_system_time(env.wall()))?;
-            let call_work = |run| work.take().expect("an attempt ends the loop")(run);
-            let turn = make_attempt(&slot, guard, self.max_hold, call_work, &shutdown).await;
-            self.look_for_own_result(&turn);
-            let remaining = match turn? {
-                Turn::Over(outcome) => return Ok(outcome),
-                Turn::Delayed(remaining) => remaining,
+            let tried = self.attempt_and_release(&mut slot, guard).await;
+            if self.has_callback_for(&tried) {
+                plan.alerts.look_again();
+            }
+            let remaining = match tried? {
+                Tried::Over(outcome) => return Ok(outcome),
+                Tried::Delayed(remaining) => remaining,
             };
-            drop(run_delays_close);
 
             let time_left = give_up_at - env.now();
             if time_left.is_zero() {
@@ -199,48 +229,66 @@ impl Runner {
         }
     }
 
-    /// Passes our own result to the callbacks right away. Without a callback, a failure has already been logged.
-    fn look_for_own_result(&self, turn: &Result<Turn>) {
-        let may_have_failed = matches!(turn, Ok(Turn::Over(Outcome::Failed(_))) | Err(_));
-        if may_have_failed && self.on_alert.is_some() {
-            self.plan.alerts.look_again();
+    async fn attempt_and_release(&self, slot: &mut Slot, guard: Guard) -> Result<Tried> {
+        let Self { job, calls, shutdown } = self;
+        let _delays_close = job.plan.client.core.closing.wait_for(job.ttl);
+        let guard = Arc::new(guard);
+        let env = job.plan.env();
+        let mut work = ClosureWork { calls, guard: &guard, env, shutdown, max_hold: job.max_hold, end: None };
+        let turn = attempt(slot, &guard, &mut work).await?;
+        let end = work.end;
+
+        // `into_inner` fails if another thread is using the guard through a `Run` right now. Dropping the guard then
+        // releases the lock in the background. The release also continues in the background if the store fails.
+        if let Some(guard) = Arc::into_inner(guard) {
+            let _ = guard.release().await;
         }
-        if may_have_failed || matches!(turn, Ok(Turn::Over(Outcome::Succeeded))) {
-            self.plan.alerts.look_for_change();
+        match turn {
+            Turn::Worked { .. } => end.expect("the work has run").into_outcome().map(Tried::Over),
+            Turn::Skipped(skipped) => Ok(Tried::Over(Outcome::Skipped(skipped.skip))),
+            Turn::Delayed(remaining) => Ok(Tried::Delayed(remaining)),
         }
     }
 }
 
-/// Waits, even through outages, until a slot is due and we hold the lock. Only returns permanent errors.
-async fn next_run<'a>(scheduler: &mut Scheduler<'a>, lock: &Lock) -> Result<(Slot<'a>, Guard)> {
-    let log = |notice| log_notice(lock, notice);
-    loop {
-        let slot = scheduler.due(log).await?;
-        let env = slot.plan.env();
-        let asked_at = env.now();
+impl Launcher for Running {
+    const MODE: Mode = Mode::Program;
+    type Turn = Guard;
+
+    async fn wait_for_turn(&self, slot: &Slot) -> Result<Guard> {
         // Limit the wait so that the scheduler rereads the job when the slot ends, and at least once a minute.
-        let locked = lock.lock().timeout(slot.time_left().min(MAX_SLEEP)).await;
+        self.job.lock.lock().timeout(slot.time_left().min(MAX_SLEEP)).await
+    }
 
-        // A denial would have ended our wait within `op_timeout`, so a longer wait shows that the store has accepted
-        // us.
-        let had_access = env.now() - asked_at > slot.plan.client.options.op_timeout;
-        if had_access {
-            scheduler.denials.end_series();
+    async fn launch(&self, mut slot: Slot, guard: Guard) -> Launch {
+        match self.attempt_and_release(&mut slot, guard).await {
+            Ok(Tried::Over(Outcome::Succeeded)) => Launch::Succeeded,
+            Ok(Tried::Over(Outcome::Failed(_))) => Launch::Failed,
+            Ok(Tried::Over(Outcome::Skipped(skip))) => Launch::Skipped(skip),
+            Ok(Tried::Delayed(_)) => Launch::Delayed,
+            Err(error) if error.is_lost() => Launch::Failed,
+            Err(error) => Launch::StoreFailed(error),
         }
+    }
 
-        match locked {
-            Ok(guard) => return Ok((slot, guard)),
-            Err(error) if error.is_timeout() => {
-                // The scheduler notes who holds the lock, in case the slot is missed.
-                scheduler.check_lock(&slot, asked_at, log).await?;
+    fn notify(&self, notice: Notice) {
+        let lock = self.job.lock.name();
+        match notice {
+            Notice::Waits(error) => tracing::warn!(target: LOG_TARGET, lock, error = %OneLine(error), "the job waits"),
+            Notice::OtherSchedule(message) | Notice::Vanished(message) | Notice::MayRepeat(message) => {
+                tracing::warn!(target: LOG_TARGET, lock, "{}", OneLine(message));
             }
-            Err(error) => scheduler.back_off(error, asked_at, log)?,
+            Notice::Outage(error) => {
+                tracing::error!(target: LOG_TARGET, lock, "the job cannot run, because the store fails: {}", OneLine(error));
+            }
+            // The rest only concerns a daemon.
+            _ => {}
         }
     }
 }
 
 /// Takes the job's lock for a caller that makes one attempt.
-async fn lock_for_slot(lock: &Lock, slot: &Slot<'_>, timeout: Duration) -> Result<Guard> {
+async fn lock_for_slot(lock: &Lock, slot: &Slot, timeout: Duration) -> Result<Guard> {
     let give_up_at = slot.plan.env().now() + timeout;
     // Try without waiting first, so that we get a free lock even if no time is left. After a store error, keep trying
     // until the timeout.
@@ -254,57 +302,5 @@ async fn lock_for_slot(lock: &Lock, slot: &Slot<'_>, timeout: Duration) -> Resul
         biased;
         guard = lock.lock().timeout(give_up_at - slot.plan.env().now()) => guard,
         never = record_holders => never,
-    }
-}
-
-/// Reports an attempt's outcome to the scheduler, which decides when to read the job again. Only returns permanent
-/// errors.
-fn report_outcome(
-    scheduler: &mut Scheduler<'_>,
-    slot: &Slot<'_>,
-    outcome: Result<Turn>,
-    log: impl FnMut(Notice),
-) -> Result<()> {
-    if outcome.is_ok() {
-        scheduler.end_error_series();
-    }
-
-    match outcome {
-        Ok(Turn::Over(Outcome::Succeeded)) => scheduler.finish_slot(slot, Skip::Done),
-        Ok(Turn::Over(Outcome::Skipped(skip))) => scheduler.finish_slot(slot, skip),
-        Ok(Turn::Over(Outcome::Failed(_))) => scheduler.attempt_failed(slot),
-        Ok(Turn::Delayed(_)) => scheduler.delayed(),
-        Err(error) => {
-            let severity = scheduler.record_error(&error);
-            if severity == Severity::Lasting {
-                return Err(error);
-            }
-
-            // A lost lock counts as a failed attempt. Any other error means that the attempt couldn't start.
-            if error.is_lost() {
-                scheduler.attempt_failed(slot);
-            } else {
-                scheduler.not_started(slot, GapReason::StoreFailed, &error.to_string(), log);
-            }
-        }
-    }
-    Ok(())
-}
-
-fn log_notice(lock: &Lock, notice: Notice) {
-    match notice {
-        Notice::Waits(error) => {
-            tracing::warn!(target: LOG_TARGET, lock = lock.name(), error = %OneLine(error), "the job waits")
-        }
-        Notice::OtherSchedule(message) | Notice::OtherApp(message) | Notice::Conflict { cause: message, .. } => {
-            tracing::warn!(target: LOG_TARGET, lock = lock.name(), "{}", OneLine(message))
-        }
-        Notice::Vanished(message) | Notice::MayRepeat(message) => {
-            tracing::warn!(target: LOG_TARGET, lock = lock.name(), "{}", OneLine(message))
-        }
-        Notice::Outage(error) => {
-            tracing::error!(target: LOG_TARGET, lock = lock.name(), "the job cannot run, because the store fails: {}", OneLine(error))
-        }
-        Notice::Recovered => {}
     }
 }

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::companion::Part;
-use super::state::{State, notes_of};
+use super::notes::notes_of;
+use super::state::State;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
@@ -61,7 +62,7 @@ impl Batch {
         for job in jobs {
             let Some(Some(note)) = self.notes.get(job) else { continue };
             let Ok(state) = State::decode(job, note) else { continue };
-            if state.run.as_ref().is_some_and(|run| run.ended.is_none()) {
+            if state.run.as_ref().is_some_and(|run| !run.has_ended()) {
                 unfinished.insert(job.clone(), state);
             } else {
                 self.uninterrupted.insert(job.clone(), state);

@@ -9,7 +9,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher13;
 
-use super::state::{MAX_ROUNDS, MAX_TEXT, State, contended, raise_note, with_notes};
+use super::notes::{MAX_ROUNDS, contended, raise_note, with_notes};
+use super::state::State;
+use super::text::MAX_TEXT;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::base::one_line::OneLine;
@@ -50,12 +52,14 @@ pub(in crate::job) enum Part {
     /// The notes that all jobs share, under [`key_for_all_jobs`].
     Changes,
     Forgotten,
+    Closing(usize),
     Roster(usize),
     /// The notes of a [machine](crate::job::machines), which belong to no job.
     Machine,
     HostJobs(usize),
-    #[cfg(feature = "internals")]
     FileInUse,
+    /// The [names](super::source) that one crontab line has.
+    LineNames,
 }
 
 impl Part {
@@ -80,10 +84,11 @@ impl Part {
             Self::FailureLog => "log-failure".to_owned(),
             Self::Changes => "changes".to_owned(),
             Self::Forgotten => "forgotten".to_owned(),
+            Self::Closing(number) => format!("closing{number}"),
+            Self::LineNames => "names".to_owned(),
             Self::Roster(number) => format!("roster{number}"),
             Self::Machine => "machine".to_owned(),
             Self::HostJobs(number) => format!("host-jobs{number}"),
-            #[cfg(feature = "internals")]
             Self::FileInUse => "file-in-use".to_owned(),
         };
 
@@ -112,6 +117,7 @@ pub(in crate::job) fn is_companion(key: &Key) -> bool {
     hash.len() == 32 && hash.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
+/// Deletes the job's companions, apart from [`Part::Condition`], which may have to outlive it.
 pub(in crate::job) async fn remove_all(client: &Client, job: &Key) -> Result<()> {
     let parts = [
         Part::Pause,
@@ -120,7 +126,6 @@ pub(in crate::job) async fn remove_all(client: &Client, job: &Key) -> Result<()>
         Part::Claims,
         Part::Reported,
         Part::Logged,
-        Part::Condition,
         Part::Source,
         Part::Conflict,
     ];

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::companion::{Companion, Part, ReadFor};
-use super::state::shorten;
+use super::text::shorten;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
@@ -27,7 +27,7 @@ pub(in crate::job) struct Conflict {
     pub(in crate::job) first_slot: Micros,
     latest_slot: Micros,
     /// The conflict is over at this time, unless another slot has been lost by then.
-    until: Micros,
+    pub(in crate::job) until: Micros,
 }
 
 impl Conflict {

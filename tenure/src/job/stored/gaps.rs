@@ -12,7 +12,8 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use super::companion::fits;
-use super::state::{MAX_TEXT, Record, shorten};
+use super::run_record::RunRecord;
+use super::text::{MAX_TEXT, shorten};
 use crate::base::error::Result;
 use crate::client::info::to_system_time;
 use crate::job::time::schedule::Schedule;
@@ -253,9 +254,9 @@ pub(in crate::job) struct Gaps {
 
 impl Gaps {
     /// Removes the slot of `run`, the latest attempt, from a gap that ends with it, since it ran after all.
-    pub(in crate::job) fn remove_slot_of(&mut self, run: Option<&Record>) {
+    pub(in crate::job) fn remove_slot_of(&mut self, run: Option<&RunRecord>) {
         let Some(run) = run else { return };
-        let Some(index) = self.entries.iter().position(|entry| entry.last == run.slot()) else { return };
+        let Some(index) = self.entries.iter().position(|entry| entry.last == run.slot) else { return };
         let entry = &mut self.entries[index];
         if entry.first == entry.last {
             self.entries.remove(index);
@@ -284,7 +285,7 @@ impl Gaps {
         &mut self,
         schedule: &Schedule,
         slots: Range<Micros>,
-        run: Option<&Record>,
+        run: Option<&RunRecord>,
         causes: &[Entry],
         fallback: Fallback,
     ) -> Result<()> {
@@ -315,7 +316,7 @@ impl Gaps {
     }
 
     /// Returns the first slot at or after `start` that follows all gaps. `run` is the latest attempt.
-    fn first_unrecorded(&self, schedule: &Schedule, start: Micros, run: Option<&Record>) -> Result<Unrecorded> {
+    fn first_unrecorded(&self, schedule: &Schedule, start: Micros, run: Option<&RunRecord>) -> Result<Unrecorded> {
         let Some(newest) = self.entries.last() else {
             return Ok(Unrecorded { slot: start, follows_newest_gap: false });
         };
@@ -332,9 +333,9 @@ impl Gaps {
         // run since the gap either, even if it was recorded under a different schedule.
         let reaches_start = newest.last >= start;
 
-        // A run started by an operator's retry or trigger has `retries > 0` and uses no slot. It still ends the gap, so
+        // A run started by an operator's retry or trigger uses no slot. It still ends the gap, so
         // that the next missed slot raises a new alert.
-        let extra_run = run.filter(|run| run.retries > 0);
+        let extra_run = run.filter(|run| run.round() > 0);
         let has_run_between = extra_run.is_some_and(|run| (newest.last..slot).contains(&run.started));
         Ok(Unrecorded { slot, follows_newest_gap: (are_neighbours || reaches_start) && !has_run_between })
     }
@@ -381,7 +382,7 @@ impl Gaps {
     }
 
     /// Returns the gaps, newest first. `run` is the latest attempt.
-    pub(in crate::job) fn into_list(mut self, run: Option<&Record>) -> Vec<Gap> {
+    pub(in crate::job) fn into_list(mut self, run: Option<&RunRecord>) -> Vec<Gap> {
         self.remove_slot_of(run);
         self.entries.into_iter().rev().map(Entry::into_gap).collect()
     }

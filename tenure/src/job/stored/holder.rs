@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use super::state::{MAX_TEXT, Record, State, shorten};
+use super::run_record::RunRecord;
+use super::state::State;
+use super::text::{MAX_TEXT, shorten};
 use crate::base::backoff::Backoff;
 use crate::base::error::Result;
 use crate::base::key::Key;
@@ -26,7 +28,7 @@ pub(in crate::job) async fn lock_info(client: &Client, key: &Key) -> Result<Lock
     Ok(LockInfo::new(key, snapshot, Freshness::Current))
 }
 
-pub(in crate::job) async fn holds_lock(client: &Client, key: &Key, run: &Record) -> Result<bool> {
+pub(in crate::job) async fn holds_lock(client: &Client, key: &Key, run: &RunRecord) -> Result<bool> {
     Ok(matches!(HeldBy::read(client, key, run).await?, HeldBy::Attempt))
 }
 
@@ -40,7 +42,7 @@ pub(in crate::job) enum HeldBy {
 }
 
 impl HeldBy {
-    pub(in crate::job) async fn read(client: &Client, key: &Key, run: &Record) -> Result<Self> {
+    pub(in crate::job) async fn read(client: &Client, key: &Key, run: &RunRecord) -> Result<Self> {
         let holders = lock_info(client, key).await?.holders;
         if holders.iter().any(|holder| Some(holder.id.without_attempt()) == run.holder()) {
             return Ok(Self::Attempt);
@@ -56,7 +58,7 @@ pub(in crate::job) fn describe_transaction(holder: &Holder) -> Option<String> {
     is_transaction.then(|| OneLine(shorten(&String::from_utf8_lossy(&holder.meta), MAX_TEXT)).to_string())
 }
 
-pub(in crate::job) async fn until_released(client: &Client, key: &Key, run: &Record, limit: Duration) {
+pub(in crate::job) async fn until_released(client: &Client, key: &Key, run: &RunRecord, limit: Duration) {
     let check_released = || async {
         let is_holder = holds_lock(client, key, run).await?;
         Ok(!is_holder)

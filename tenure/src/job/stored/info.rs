@@ -1,6 +1,6 @@
 //! Reads the state of jobs for display, which needs neither a schedule nor write permission.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -12,9 +12,11 @@ use super::companion::{Part, ReadFor, data_of, is_companion, unless_its_server_i
 use super::conflict::Conflict;
 use super::holder;
 use super::misses::keeps_missing_slots;
+use super::notes::{is_unreadable, notes_of, unreadable};
 use super::pause::{Pause, PauseInfo};
+use super::run_record::{AttemptId, INTERRUPTED, Phase, RunRecord};
 use super::source::Source;
-use super::state::{AttemptId, INTERRUPTED, Record, State, is_unreadable, notes_of, unreadable};
+use super::state::State;
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
@@ -64,6 +66,11 @@ pub struct JobInfo {
     ///
     /// This is empty unless that has recurred after an hour or more, and again once a slot has passed without it.
     pub conflicting_apps: Vec<String>,
+    /// The other jobs that ran the same crontab line in this job's latest slot, usually because one machine has the name
+    /// mistyped.
+    ///
+    /// Only [`Client::jobs`] fills this in. It leaves out paused jobs, and pairs that predate tenure 0.3.
+    pub duplicates: Vec<String>,
     /// The current pause, if the job is paused.
     pub paused: Option<PauseInfo>,
     /// Whether an attempt requested with [`retry`](crate::job::Job::retry) has yet to start.
@@ -163,7 +170,9 @@ impl JobInfo {
         let list = |store: Arc<dyn Store>| async move { notes_of(&*store)?.list().await };
         let keys = ask::list(&client.core.store, client.options.op_timeout, list).await?;
         let (companions, jobs): (Vec<Key>, Vec<Key>) = keys.into_iter().partition(is_companion);
-        Self::read_all(client, &jobs, &companions.into_iter().collect()).await
+        let mut jobs = Self::read_all(client, &jobs, &companions.into_iter().collect()).await?;
+        find_duplicates(&mut jobs);
+        Ok(jobs)
     }
 
     /// Returns `None` if the job doesn't exist.
@@ -222,7 +231,7 @@ impl JobInfo {
         let Some(Observed { state, is_interrupted }) = observed else { return Ok(None) };
         let pause = match batch.companion(key, Part::Pause) {
             Lookup::Found(note) => data_of::<Pause>(note).ok_or_else(|| unreadable(key))?,
-            Lookup::Missing => Pause::default(),
+            Lookup::Missing => Pause::of_copy(&state),
             Lookup::Unread => Pause::read(client, key, &state, ReadFor::Display).await?,
         };
         let read_misses = || keeps_missing_slots(client, key, &state, batch, now);
@@ -252,6 +261,7 @@ impl JobInfo {
             blocked,
             keeps_missing_slots,
             conflicting_apps,
+            duplicates: Vec::new(),
             paused: pause.active_at(now),
             retry_pending: state.retry,
             previous_failure,
@@ -273,12 +283,34 @@ impl JobInfo {
             blocked: false,
             keeps_missing_slots: false,
             conflicting_apps: Vec::new(),
+            duplicates: Vec::new(),
             paused: None,
             retry_pending: false,
             previous_failure: None,
             source: None,
             read_at: to_system_time(now),
             unreadable: Some(why),
+        }
+    }
+}
+
+/// Fills in [`JobInfo::duplicates`].
+fn find_duplicates(jobs: &mut [JobInfo]) {
+    let mut by_line_and_slot: BTreeMap<(u32, SystemTime), Vec<usize>> = BTreeMap::new();
+    for (index, job) in jobs.iter().enumerate().filter(|(_, job)| job.paused.is_none()) {
+        if let Some(hash) = job.source.as_ref().and_then(|source| source.line_hash)
+            && let Some(run) = job.last_run.as_ref().filter(|run| !run.triggered)
+        {
+            by_line_and_slot.entry((hash, run.slot)).or_default().push(index);
+        }
+    }
+
+    let is_established = |job: &JobInfo| job.source.as_ref().is_some_and(|source| source.is_established);
+    for group in by_line_and_slot.values() {
+        for &index in group {
+            let others = group.iter().filter(|other| **other != index).map(|other| &jobs[*other]);
+            let mistakes = others.filter(|other| !(is_established(other) && is_established(&jobs[index])));
+            jobs[index].duplicates = mistakes.map(|other| other.name.clone()).collect();
         }
     }
 }
@@ -314,7 +346,7 @@ pub(in crate::job) async fn observe(client: &Client, key: &Key) -> Result<Option
 /// Like [`observe`], for a `state` that the caller has just read. Returns `None` if the job has since been deleted.
 pub(in crate::job) async fn observe_run(client: &Client, key: &Key, state: State) -> Result<Option<Observed>> {
     let seems_interrupted = match &state.run {
-        Some(run) if run.ended.is_none() => !holder::holds_lock(client, key, run).await?,
+        Some(run) if !run.has_ended() => !holder::holds_lock(client, key, run).await?,
         _ => false,
     };
     if !seems_interrupted {
@@ -328,8 +360,8 @@ pub(in crate::job) async fn observe_run(client: &Client, key: &Key, state: State
 }
 
 /// Whether the attempt, or its leftovers, may still be running under the job's lock.
-pub(in crate::job) async fn is_running(client: &Client, key: &Key, run: &Record) -> Result<bool> {
-    let may_work = run.ended.is_none() || run.has_leftovers();
+pub(in crate::job) async fn is_running(client: &Client, key: &Key, run: &RunRecord) -> Result<bool> {
+    let may_work = !run.has_ended() || run.has_leftovers();
     Ok(may_work && holder::holds_lock(client, key, run).await?)
 }
 
@@ -349,17 +381,17 @@ impl RunInfo {
     }
 
     /// An attempt that is no longer running. If it has no recorded end, it was interrupted.
-    pub(in crate::job) fn of_past(run: Record) -> Self {
-        let is_interrupted = run.ended.is_none();
+    pub(in crate::job) fn of_past(run: RunRecord) -> Self {
+        let is_interrupted = !run.has_ended();
         Self::new(run, is_interrupted)
     }
 
-    pub(in crate::job) fn new(run: Record, is_interrupted: bool) -> Self {
-        let result = match run.ended {
-            None if is_interrupted => RunResult::Interrupted,
-            None => RunResult::Running,
-            Some(_) if run.has_succeeded() => RunResult::Succeeded,
-            Some(_) => RunResult::Failed,
+    pub(in crate::job) fn new(run: RunRecord, is_interrupted: bool) -> Self {
+        let result = match run.phase {
+            Phase::Begun { .. } if is_interrupted => RunResult::Interrupted,
+            Phase::Begun { .. } => RunResult::Running,
+            Phase::Succeeded(_) => RunResult::Succeeded,
+            Phase::Failed { .. } => RunResult::Failed,
         };
 
         let is_running = result == RunResult::Running;
@@ -369,15 +401,15 @@ impl RunInfo {
             triggered: run.is_triggered(),
             attempt: shown.attempt,
             attempts: shown.attempts,
-            host: run.host,
+            host: run.host.clone(),
             pid: run.pid,
             fence: Fence::new(run.fence),
             started: to_system_time(run.started),
-            duration: run.ended.map(|ended| Duration::from_micros(ended.saturating_sub(run.started))),
+            duration: run.duration().map(Duration::from_micros),
             result,
-            exit_code: run.exit_code,
+            exit_code: run.end().and_then(|end| end.exit_code),
             // A break stores its cause ahead of time.
-            error: run.error.filter(|_| !is_running),
+            error: run.error().filter(|_| !is_running).map(str::to_owned),
             output: None,
             warn_after: run.warn_after.filter(|_| is_running).map(Duration::from_micros),
             stop_requested_by: run.stop.filter(|_| is_running).map(|stop| stop.by),

@@ -4,7 +4,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::companion::{Companion, Part, ReadFor};
-use super::state::{MAX_ROUNDS, contended};
+use super::notes::{MAX_ROUNDS, contended};
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::base::sync::Mutex;

@@ -15,8 +15,6 @@
 //!
 //! Readers match the fence, so they never show one attempt's output for another.
 
-#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -24,7 +22,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::companion::Part;
-use super::state::{Record, notes_of, poll_note, raise_note};
+use super::info::{RunInfo, RunResult};
+use super::notes::{notes_of, poll_note, raise_note, with_notes};
+use super::run_record::RunRecord;
+use super::state::State;
 use crate::base::env::Moment;
 use crate::base::error::Result;
 use crate::base::key::Key;
@@ -33,13 +34,10 @@ use crate::job::time::clock::Clock;
 use crate::store::{Note, ask};
 
 /// The maximum output that any store keeps per attempt, in bytes.
-#[cfg(feature = "internals")]
 pub const MAX_LOG: usize = Note::MAX_LARGE;
 /// The rate limit for a running attempt's writes, on a store that keeps every write until the next compaction.
-#[cfg(feature = "internals")]
 const BYTES_PER_SECOND: u64 = 1024;
 /// The delay after a failed write.
-#[cfg(feature = "internals")]
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(30);
 /// How long a follower, which polls every second, gets to read an attempt's final output. A running attempt's first write
 /// comes later than this.
@@ -100,14 +98,11 @@ fn spare_parts(has_succeeded: bool) -> &'static [Part] {
 /// # Cancel safety
 ///
 /// This function is cancel safe: it only reads from the store.
-#[cfg(feature = "internals")]
-pub async fn read_log(client: &Client, name: &str, run: &super::info::RunInfo) -> Result<Option<Log>> {
-    use super::info::RunResult;
-
+pub async fn read_log(client: &Client, name: &str, run: &RunInfo) -> Result<Option<Log>> {
     let key = &Key::new(name)?;
     let fence = run.fence.get();
     let read_part = async |part: Part| -> Result<Option<Note>> {
-        let note = super::state::with_notes(client, &part.key(key), |notes, key| notes.peek(key)).await?;
+        let note = with_notes(client, &part.key(key), |notes, key| notes.peek(key)).await?;
         Ok(note.filter(|note| has_output_of(note, fence)))
     };
 
@@ -141,9 +136,8 @@ pub async fn read_log(client: &Client, name: &str, run: &super::info::RunInfo) -
 /// # Cancel safety
 ///
 /// This function is cancel safe: it only reads from the store.
-#[cfg(feature = "internals")]
 pub async fn has_logs(client: &Client, name: &str) -> Result<bool> {
-    let state = super::state::State::peek(client, &Key::new(name)?).await?;
+    let state = State::peek(client, &Key::new(name)?).await?;
     Ok(state.is_some_and(|state| state.has_logs))
 }
 
@@ -177,7 +171,7 @@ pub struct LogWriter {
     fence: u64,
     clock: Clock,
     /// The attempts before this one. The previous one is last.
-    earlier: Vec<Record>,
+    earlier: Vec<RunRecord>,
     forgotten: Forgotten,
     /// Whether the previous attempt's output is known to be where it belongs.
     has_filed_previous: bool,
@@ -185,9 +179,7 @@ pub struct LogWriter {
     sent: Option<Log>,
     rewrites: u32,
     /// Whether the store is known to have `sent`.
-    #[cfg_attr(not(feature = "internals"), allow(dead_code, reason = "only the CLI stores output"))]
     is_stored: bool,
-    #[cfg_attr(not(feature = "internals"), expect(dead_code, reason = "only the CLI stores output"))]
     next_write_at: Moment,
 }
 
@@ -198,7 +190,7 @@ impl LogWriter {
         key: &Key,
         fence: u64,
         clock: Clock,
-        earlier: Vec<Record>,
+        earlier: Vec<RunRecord>,
         forgotten: Forgotten,
     ) -> Self {
         Self {
@@ -225,7 +217,6 @@ impl LogWriter {
     /// # Cancel safety
     ///
     /// This method is cancel safe.
-    #[cfg(feature = "internals")]
     pub async fn write_if_due(&mut self, log: Log) -> Result<()> {
         let env = self.client.core.store.env.clone();
         // An empty log is stored once too, so that readers can tell a silent attempt from one that keeps no output.
@@ -276,8 +267,9 @@ impl LogWriter {
 
     /// Whether that note still has the output of an attempt that has only just ended.
     async fn may_follower_need(&self, part: Part) -> Result<bool> {
-        let has_just_ended = |run: &&Record| run.ended.is_some_and(|end| self.clock.since(end) < TIME_FOR_FOLLOWERS);
-        let just_ended: Vec<&Record> = self.earlier.iter().filter(has_just_ended).collect();
+        let has_just_ended =
+            |run: &&RunRecord| run.ended().is_some_and(|end| self.clock.since(end) < TIME_FOR_FOLLOWERS);
+        let just_ended: Vec<&RunRecord> = self.earlier.iter().filter(has_just_ended).collect();
         if just_ended.is_empty() {
             return Ok(false);
         }

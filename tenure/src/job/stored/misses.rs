@@ -43,7 +43,7 @@ pub(super) async fn keeps_missing_slots(
     let pages = Pages::read(client, key, ReadFor::Display).await?;
     let attempts = pages.records().chain(state.run.clone());
     let successes = attempts.filter(|run| run.has_succeeded() && !run.is_triggered());
-    let successful_slots: Vec<Micros> = successes.map(|run| run.slot()).collect();
+    let successful_slots: Vec<Micros> = successes.map(|run| run.slot).collect();
     let mut rows = later_slots.windows(SLOTS_TO_RECOVER);
     let has_recovered = rows.any(|row| row.iter().all(|slot| successful_slots.contains(slot)));
     Ok(!has_recovered)

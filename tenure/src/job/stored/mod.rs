@@ -1,9 +1,10 @@
-//! Reads and writes a job's data in the store. Start reading at `state.rs`, the note that decides what may run.
+//! Reads and writes a job's data in the store. Start reading at `state.rs`, the note that decides what may run, and at
+//! `run_record.rs`, which describes the attempt in it.
 //!
 //! `companion.rs` and `kept.rs` provide access to the other notes, which are defined in `pages.rs`, `gaps.rs`,
 //! `logs.rs`, `pause.rs`, `source.rs`, `conflict.rs`, `forgotten.rs` and `wake.rs` (the list of recently changed jobs).
 //! `holder.rs` reads the job's lock, and `info.rs`, `batch.rs`, `misses.rs` and `history.rs` read jobs for display.
-//! `outage.rs` retries a request.
+//! `notes.rs` makes the requests, and `outage.rs` retries them.
 //!
 //! This module depends on `time`.
 
@@ -18,9 +19,12 @@ pub(super) mod info;
 pub(super) mod kept;
 pub(super) mod logs;
 mod misses;
+pub(super) mod notes;
 pub(super) mod outage;
 pub(super) mod pages;
 pub(super) mod pause;
+pub(super) mod run_record;
 pub(super) mod source;
 pub(super) mod state;
+pub(super) mod text;
 pub(super) mod wake;

@@ -14,11 +14,12 @@ use super::companion::{
     Companion, PAGES, Part, ReadFor, fits, fits_with_spare, shorten_to_fit, shorten_to_fit_with_spare,
     try_write_history,
 };
-use super::state::{AttemptId, MAX_ROUNDS, MAX_TEXT, Record, contended, shorten};
+use super::notes::{MAX_ROUNDS, contended};
+use super::run_record::{AttemptId, Compact, RunRecord};
+use super::text::{MAX_TEXT, shorten};
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
-use crate::record::Micros;
 
 /// The history keeps at least this many attempts.
 const MIN_ATTEMPTS: usize = 20;
@@ -27,81 +28,101 @@ const PER_PAGE: usize = MIN_ATTEMPTS.div_ceil(PAGES - 1);
 /// The bytes that a page leaves free for attempts whose end is recorded late.
 const SPARE: usize = 100;
 
-/// The compact form of a [`Record`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(from = "StoredEntry", into = "StoredEntry")]
-struct Entry {
-    slot: Micros,
-    attempt: u32,
-    attempts: u32,
-    fence: u64,
-    pid: u32,
-    /// Microseconds from the slot to the start. Negative if the attempt started before its slot.
-    delay: i64,
-    duration: Option<Micros>,
-    exit_code: Option<u8>,
-    host: String,
-    error: Option<String>,
+pub(in crate::job) type Page = Companion<Vec<Compact>>;
+
+/// Builds the entry for an attempt, limiting each text to `max_chars`.
+fn entry_of(run: &RunRecord, max_chars: usize) -> Compact {
+    let mut run = RunRecord { host: shorten(&run.host, max_chars), ..run.clone() };
+    if let Some(error) = run.error_mut() {
+        *error = shorten(error, max_chars);
+    }
+    Compact(run)
 }
 
-impl Entry {
-    /// Builds the entry for an attempt, limiting each text to `max_chars`.
-    fn of(run: &Record, max_chars: usize) -> Self {
-        Self {
-            slot: run.slot(),
-            attempt: run.attempt,
-            attempts: run.attempts,
-            fence: run.fence,
-            pid: run.pid,
-            delay: run.started.wrapping_sub(run.slot()) as i64,
-            duration: run.duration(),
-            exit_code: run.exit_code,
-            host: shorten(&run.host, max_chars),
-            error: run.error.as_ref().map(|error| shorten(error, max_chars)),
+/// Whether `entry` is the same attempt as `run`, and ends no earlier. An end moves when leftovers exit.
+fn covers(Compact(entry): &Compact, run: &RunRecord) -> bool {
+    entry.id() == run.id() && entry.duration() >= run.duration()
+}
+
+/// What an attempt has read of the history, so that it can add itself. The default has read nothing.
+#[derive(Debug)]
+pub(in crate::job) enum Appender {
+    /// Only the newest page, which is enough for most successes.
+    Newest {
+        number: usize,
+        page: Page,
+    },
+    All(Pages),
+}
+
+impl Default for Appender {
+    fn default() -> Self {
+        Self::All(Pages::default())
+    }
+}
+
+impl Appender {
+    /// Makes sure that the history has the `previous` attempt, which ours is about to replace in the job's state. It's
+    /// probably on the `likely_page`. Only an outage of the whole store is an error.
+    pub(in crate::job) async fn after(
+        client: &Client,
+        key: &Key,
+        previous: &RunRecord,
+        likely_page: Option<usize>,
+    ) -> Result<Self> {
+        let add = || async {
+            if let Some(number) = likely_page.filter(|number| *number < PAGES) {
+                let page = Page::read(client, key, Part::Page(number), ReadFor::Decision).await?;
+                if page.data.iter().any(|entry| covers(entry, previous)) {
+                    return Ok(Self::Newest { number, page });
+                }
+            }
+
+            let mut pages = Pages::default();
+            let output = None;
+            pages.add(client, key, previous, output).await?;
+            Ok(Self::All(pages))
+        };
+        Ok(try_write_history(client, key, add).await?.unwrap_or_default())
+    }
+
+    pub(in crate::job) fn newest_page(&self) -> Option<usize> {
+        match self {
+            Self::Newest { number, .. } => Some(*number),
+            Self::All(pages) => pages.used_oldest_first().pop(),
         }
     }
 
-    fn record(&self) -> Record {
-        let started = self.slot.wrapping_add_signed(self.delay);
-        Record {
-            position: self.slot,
-            attempt: self.attempt,
-            attempts: self.attempts,
-            fence: self.fence,
-            pid: self.pid,
-            started,
-            ended: self.duration.map(|duration| started.saturating_add(duration)),
-            exit_code: self.exit_code,
-            host: self.host.clone(),
-            error: self.error.clone(),
-            ..Record::default()
+    /// The attempts that were read.
+    pub(in crate::job) fn records(&self) -> Vec<RunRecord> {
+        match self {
+            Self::Newest { page, .. } => page.data.iter().map(|entry| entry.0.clone()).collect(),
+            Self::All(pages) => pages.records().collect(),
         }
     }
 
-    fn id(&self) -> AttemptId {
-        AttemptId { fence: self.fence, attempt: self.attempt }
-    }
-
-    /// Whether this is the same attempt as `run`, and ends no earlier. An end moves when leftovers exit.
-    fn covers(&self, run: &Record) -> bool {
-        self.id() == run.id() && self.duration >= run.duration()
-    }
-}
-
-/// The fields of an [`Entry`] as a tuple, which omits their names.
-type StoredEntry = (Micros, u32, u32, u64, u32, i64, Option<Micros>, Option<u8>, String, Option<String>);
-
-impl From<StoredEntry> for Entry {
-    fn from(stored: StoredEntry) -> Self {
-        let (slot, attempt, attempts, fence, pid, delay, duration, exit_code, host, error) = stored;
-        Self { slot, attempt, attempts, fence, pid, delay, duration, exit_code, host, error }
-    }
-}
-
-impl From<Entry> for StoredEntry {
-    fn from(entry: Entry) -> Self {
-        let Entry { slot, attempt, attempts, fence, pid, delay, duration, exit_code, host, error } = entry;
-        (slot, attempt, attempts, fence, pid, delay, duration, exit_code, host, error)
+    /// See [`Pages::add`].
+    pub(in crate::job) async fn add(
+        &mut self,
+        client: &Client,
+        key: &Key,
+        run: &RunRecord,
+        output: Option<&str>,
+    ) -> Result<()> {
+        let mut pages = match std::mem::take(self) {
+            Self::All(pages) => pages,
+            Self::Newest { mut page, .. } => {
+                let entries = entries_with(&page.data, run);
+                let is_simple = run.has_succeeded() && has_room(&page.data, run);
+                if is_simple && page.write_and_reload(client, &entries).await? {
+                    return Ok(());
+                }
+                Pages::default()
+            }
+        };
+        pages.add(client, key, run, output).await?;
+        *self = Self::All(pages);
+        Ok(())
     }
 }
 
@@ -109,7 +130,7 @@ impl From<Entry> for StoredEntry {
 #[derive(Debug, Default)]
 pub(in crate::job) struct Pages {
     /// Ordered by page number. The last one may not exist yet.
-    pages: Vec<Companion<Vec<Entry>>>,
+    pages: Vec<Page>,
 }
 
 impl Pages {
@@ -118,7 +139,7 @@ impl Pages {
     pub(in crate::job) async fn read(client: &Client, key: &Key, purpose: ReadFor) -> Result<Self> {
         let mut pages = Vec::new();
         for number in 0..PAGES {
-            let page = Companion::<Vec<Entry>>::read(client, key, Part::Page(number), purpose).await?;
+            let page = Page::read(client, key, Part::Page(number), purpose).await?;
             let exists = page.exists();
             pages.push(page);
             if !exists {
@@ -128,46 +149,33 @@ impl Pages {
         Ok(Self { pages })
     }
 
-    fn entries(&self) -> impl Iterator<Item = &Entry> {
+    fn entries(&self) -> impl Iterator<Item = &Compact> {
         self.pages.iter().flat_map(|page| &page.data)
     }
 
-    pub(in crate::job) fn records(&self) -> impl Iterator<Item = Record> {
-        self.entries().map(Entry::record)
+    pub(in crate::job) fn records(&self) -> impl Iterator<Item = RunRecord> {
+        self.entries().map(|entry| entry.0.clone())
     }
 
-    fn entries_of(&self, page: usize) -> &[Entry] {
+    fn entries_of(&self, page: usize) -> &[Compact] {
         &self.pages[page].data
     }
 
-    fn has(&self, run: &Record) -> bool {
-        self.entries().any(|entry| entry.covers(run))
+    fn has(&self, run: &RunRecord) -> bool {
+        self.entries().any(|entry| covers(entry, run))
     }
 
     /// Returns the cause that is stored for an attempt.
     pub(in crate::job) fn error_of(&self, id: AttemptId) -> Option<&str> {
-        self.entries().find(|entry| entry.id() == id)?.error.as_deref()
-    }
-
-    /// Adds the previous attempt, which ours is about to replace in the job's state. Returns the pages, or the default
-    /// if they couldn't be written. Only an outage of the whole store is an error.
-    pub(in crate::job) async fn add_previous(client: &Client, key: &Key, previous: &Record) -> Result<Self> {
-        let add = || async {
-            let mut pages = Self::default();
-            let output = None;
-            pages.add(client, key, previous, output).await?;
-            Ok(pages)
-        };
-        let pages = try_write_history(client, key, add).await?;
-        Ok(pages.unwrap_or_default())
+        self.entries().find(|entry| entry.0.id() == id)?.0.error()
     }
 
     /// Adds a finished attempt to a page unless it's already there. A failed one also becomes the latest failure.
-    pub(in crate::job) fn add<'a>(
+    fn add<'a>(
         &'a mut self,
         client: &'a Client,
         key: &'a Key,
-        run: &'a Record,
+        run: &'a RunRecord,
         output: Option<&'a str>,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
@@ -201,9 +209,9 @@ impl Pages {
 
     /// Returns the page number for the attempt, and that page's new entries. In order of preference, it picks the page
     /// with an earlier copy of the attempt, the newest page if it has room, an unused page, or the oldest one.
-    fn choose_page_for(&self, run: &Record) -> (usize, Vec<Entry>) {
+    fn choose_page_for(&self, run: &RunRecord) -> (usize, Vec<Compact>) {
         let used = self.used_oldest_first();
-        let has_attempt = |page: usize| self.entries_of(page).iter().any(|entry| entry.id() == run.id());
+        let has_attempt = |page: usize| self.entries_of(page).iter().any(|entry| entry.0.id() == run.id());
         if let Some(page) = used.iter().copied().find(|&page| has_attempt(page)) {
             return (page, entries_with(self.entries_of(page), run));
         }
@@ -219,7 +227,7 @@ impl Pages {
 
     fn used_oldest_first(&self) -> Vec<usize> {
         let mut used: Vec<usize> = (0..self.pages.len()).filter(|&page| !self.entries_of(page).is_empty()).collect();
-        used.sort_by_key(|&page| self.entries_of(page).iter().map(Entry::id).max());
+        used.sort_by_key(|&page| self.entries_of(page).iter().map(|entry| entry.0.id()).max());
         used
     }
 
@@ -238,34 +246,34 @@ impl Pages {
     }
 }
 
-fn has_room(entries: &[Entry], run: &Record) -> bool {
-    entries.len() < PER_PAGE || fits_with_spare(&(entries, Entry::of(run, MAX_TEXT)), SPARE)
+fn has_room(entries: &[Compact], run: &RunRecord) -> bool {
+    entries.len() < PER_PAGE || fits_with_spare(&(entries, entry_of(run, MAX_TEXT)), SPARE)
 }
 
 /// Returns a page's entries with `run` appended, replacing any earlier copy. Texts are shortened until they fit.
-fn entries_with(entries: &[Entry], run: &Record) -> Vec<Entry> {
-    let others = entries.iter().filter(|entry| entry.id() != run.id());
-    let mut runs: Vec<Record> = others.map(Entry::record).collect();
+fn entries_with(entries: &[Compact], run: &RunRecord) -> Vec<Compact> {
+    let others = entries.iter().filter(|entry| entry.0.id() != run.id());
+    let mut runs: Vec<RunRecord> = others.map(|entry| entry.0.clone()).collect();
     runs.push(run.clone());
-    shorten_to_fit(|max_chars| runs.iter().map(|run| Entry::of(run, max_chars)).collect())
+    shorten_to_fit(|max_chars| runs.iter().map(|run| entry_of(run, max_chars)).collect())
 }
 
 /// The latest failure, which has its own companion.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(from = "StoredFailure", into = "StoredFailure")]
 pub(super) struct Failure {
-    entry: Entry,
+    entry: Compact,
     /// The tail of its output.
     pub(super) output: Option<String>,
 }
 
 impl Failure {
-    pub(super) fn record(&self) -> Record {
-        self.entry.record()
+    pub(super) fn record(&self) -> RunRecord {
+        self.entry.0.clone()
     }
 }
 
-type StoredFailure = (Entry, Option<String>);
+type StoredFailure = (Compact, Option<String>);
 
 impl From<StoredFailure> for Failure {
     fn from((entry, output): StoredFailure) -> Self {
@@ -281,21 +289,21 @@ impl From<Failure> for StoredFailure {
 
 /// Stores the attempt as the latest failure, with as much of its output's tail as fits. Writes nothing if the stored
 /// failure is a later attempt, or is this one and we have nothing to add.
-async fn store_failure(client: &Client, key: &Key, run: &Record, output: Option<&str>) -> Result<()> {
+async fn store_failure(client: &Client, key: &Key, run: &RunRecord, output: Option<&str>) -> Result<()> {
     let mut stored = Companion::<Option<Failure>>::read(client, key, Part::Failure, ReadFor::Decision).await?;
     let we_have_output = output.is_some_and(|output| !output.is_empty());
     // Keep the output if we're only updating the attempt's end time.
-    let same_attempt = stored.data.as_ref().filter(|stored| stored.entry.id() == run.id());
+    let same_attempt = stored.data.as_ref().filter(|stored| stored.entry.0.id() == run.id());
     let stored_output = same_attempt.and_then(|stored| stored.output.as_deref());
 
-    let entry = shorten_to_fit_with_spare(|max_chars| Entry::of(run, max_chars), SPARE);
+    let entry = shorten_to_fit_with_spare(|max_chars| entry_of(run, max_chars), SPARE);
     let output = output.or(stored_output).and_then(|output| end_that_fits(&entry, output));
     let ours = Some(Failure { entry, output });
 
     let should_stay = |stored: &Option<Failure>| {
         let Some(stored) = stored else { return false };
-        let is_later = stored.entry.id() > run.id();
-        let we_add_nothing = stored.entry.covers(run) && !we_have_output;
+        let is_later = stored.entry.0.id() > run.id();
+        let we_add_nothing = covers(&stored.entry, run) && !we_have_output;
         is_later || we_add_nothing
     };
     stored.write_unless(client, key, &ours, should_stay).await
@@ -306,13 +314,13 @@ pub(in crate::job) async fn delete_output_up_to(client: &Client, key: &Key, id: 
     let mut stored = Companion::<Option<Failure>>::read(client, key, Part::Failure, ReadFor::Decision).await?;
     let without_output = stored.data.clone().map(|failure| Failure { output: None, ..failure });
     let should_stay = |stored: &Option<Failure>| {
-        stored.as_ref().is_none_or(|failure| failure.output.is_none() || failure.entry.id() > id)
+        stored.as_ref().is_none_or(|failure| failure.output.is_none() || failure.entry.0.id() > id)
     };
     stored.write_unless(client, key, &without_output, should_stay).await
 }
 
 /// Returns the longest tail of the output that fits in a companion alongside the entry, or `None` if none does.
-fn end_that_fits(entry: &Entry, output: &str) -> Option<String> {
+fn end_that_fits(entry: &Compact, output: &str) -> Option<String> {
     if output.is_empty() {
         // This lets a reader tell a silent command from one whose output isn't kept.
         return Some(String::new());
@@ -329,33 +337,10 @@ fn end_that_fits(entry: &Entry, output: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    const STORED_ENTRY: &str = r#"[1000,2,3,4,5,-6,7,8,"host","error"]"#;
-
-    fn run() -> Record {
-        Record {
-            position: 1_000,
-            attempt: 2,
-            attempts: 3,
-            fence: 4,
-            pid: 5,
-            started: 994,
-            ended: Some(1_001),
-            exit_code: Some(8),
-            host: "host".to_owned(),
-            error: Some("error".to_owned()),
-            ..Record::default()
-        }
-    }
-
-    #[test]
-    fn an_entry_keeps_its_stored_form() {
-        assert_eq!(serde_json::to_string(&Entry::of(&run(), MAX_TEXT)).unwrap(), STORED_ENTRY);
-        assert_eq!(serde_json::from_str::<Entry>(STORED_ENTRY).unwrap().record(), run());
-    }
-
     #[test]
     fn the_latest_failure_keeps_its_stored_form() {
-        for stored in ["null".to_owned(), format!("[{STORED_ENTRY},null]"), format!(r#"[{STORED_ENTRY},"output"]"#)] {
+        let entry = r#"[1000,2,3,4,5,-6,7,8,"host","error"]"#;
+        for stored in ["null".to_owned(), format!("[{entry},null]"), format!(r#"[{entry},"output"]"#)] {
             let failure: Option<Failure> = serde_json::from_str(&stored).unwrap();
             assert_eq!(serde_json::to_string(&failure).unwrap(), stored);
         }

@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 use super::companion::{Companion, Part, ReadFor, fits, unless_its_server_is_down};
 use super::gaps::{Entry, Fallback, GapReason, Gaps};
 use super::kept::Kept;
-use super::state::{MAX_ROUNDS, MAX_TEXT, State, Timetable, contended, raise_note, unreadable};
+use super::notes::{MAX_ROUNDS, contended, raise_note, unreadable};
+use super::state::{State, Timetable};
+use super::text::MAX_TEXT;
 use super::{holder, wake};
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
@@ -76,15 +78,15 @@ impl Pause {
     pub(in crate::job) async fn read(client: &Client, key: &Key, state: &State, purpose: ReadFor) -> Result<Self> {
         match unless_its_server_is_down(client, key, || Companion::read(client, key, Part::Pause, purpose)).await? {
             Some(stored) if stored.is_damaged => Err(unreadable(key)),
-            Some(stored) => Ok(stored.data),
-            None => Ok(Self::of_copy(state)),
+            Some(stored) if stored.exists() => Ok(stored.data),
+            Some(_) | None => Ok(Self::of_copy(state)),
         }
     }
 
-    /// Reconstructs the pause from the job's state, which only has a copy of its end.
-    fn of_copy(state: &State) -> Self {
+    /// Stands in for a note that is missing or can't be read. The job's state only has a copy of the pause's end.
+    pub(super) fn of_copy(state: &State) -> Self {
         Self {
-            reason: "unknown, because its server is down".to_owned(),
+            reason: "unknown, because its server is down or has lost it".to_owned(),
             until: state.paused_until.filter(|until| *until != UNTIL_RESUMED),
             is_active: state.paused_until.is_some(),
             ..Self::default()
@@ -175,7 +177,7 @@ impl SavedPause {
     /// Whether the store has an older pause than this one.
     pub(in crate::job) async fn is_lost(&self, client: &Client, key: &Key) -> Result<bool> {
         let Self(stored) = Self::read(client, key).await?;
-        // The versions start over after a loss, so a pause from after the restart can have a lower one than ours.
+        // The versions start over after a loss, so a pause from after it can have a lower one than ours.
         let is_older = stored.version() < self.0.version() && stored.data.since <= self.0.data.since;
         Ok(is_older && !self.0.is_damaged)
     }
@@ -301,6 +303,10 @@ async fn replace_pause(
 ) -> Result<bool> {
     let state = State::read_existing(client, key).await?;
     let mut stored = Companion::<Pause>::read(client, key, Part::Pause, ReadFor::Decision).await?;
+    if !stored.exists() && state.paused_until.is_some() {
+        // The note is lost. With a later start, its replacement isn't overwritten by a scheduler's backup.
+        stored.data = Pause { since: now, ..Pause::of_copy(&state) };
+    }
     let is_replaced = write_pause(client, key, &mut stored, replacement).await?;
 
     // Update the copy even if the pause is unchanged, because an earlier write of the copy may have failed.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::companion::{Companion, Part, ReadFor, data_of, key_for_all_jobs, short_hash};
-use super::state::notes_of;
+use super::notes::notes_of;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::base::one_line::OneLine;
@@ -53,7 +53,6 @@ pub(in crate::job) async fn try_announce(client: &Client, key: &Key) -> Result<(
 
 /// Wakes the schedulers of all jobs with one write. A scheduler that can't find a change in the list assumes that it
 /// was about its own job.
-#[cfg(feature = "internals")]
 pub(in crate::job) async fn announce_to_all(client: &Client) {
     if let Err(error) = write_changes(client, &Vec::clear).await {
         tracing::warn!(target: LOG_TARGET, error = %OneLine(error), "the jobs' machines may need a minute to notice");
@@ -87,7 +86,7 @@ pub(in crate::job) enum OnFailure {
 }
 
 /// Lets one scheduler sleep until its job is changed.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(in crate::job) struct Sleeper {
     seen: Option<u128>,
     was_job_changed: bool,
@@ -135,13 +134,18 @@ impl Sleeper {
     }
 
     /// Waits until a poll by any task of the client shows that the job was changed. This sends no requests.
-    async fn until_changed(&mut self, client: &Client, key: &Key) {
+    pub(in crate::job) async fn until_changed(&mut self, client: &Client, key: &Key) {
         let mut latest_note = client.core.store.note_watch.subscribe();
         let _ = latest_note.wait_for(|note| self.mark_seen_and_check_job_changed(key, note.as_ref())).await;
         self.was_job_changed = true;
     }
 
-    /// Returns whether a change to the job has cut a sleep short since the last call.
+    /// Returns whether a change to the job has cut a sleep short.
+    pub(in crate::job) fn has_change(&self) -> bool {
+        self.was_job_changed
+    }
+
+    /// Like [`has_change`](Self::has_change), and resets it.
     pub(in crate::job) fn take_change(&mut self) -> bool {
         std::mem::take(&mut self.was_job_changed)
     }
@@ -149,9 +153,8 @@ impl Sleeper {
     /// Marks the note as seen, and returns whether the job may be among the new changes.
     fn mark_seen_and_check_job_changed(&mut self, key: &Key, note: Option<&Note>) -> bool {
         let Some(note) = note else {
-            // The note doesn't exist or was lost. The next one will start again at version 1, so forget the one we saw.
-            self.seen = None;
-            return false;
+            // If the store has lost this note, it has probably lost the job too. The next one starts again at version 1.
+            return self.seen.take().is_some();
         };
 
         let changes: Changes = data_of(note).unwrap_or_default();

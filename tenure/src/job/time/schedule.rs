@@ -1,7 +1,5 @@
 //! A job's schedule, which determines its slots.
 
-#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
-
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
@@ -142,14 +140,14 @@ impl Schedule {
 
     /// Returns `true` if a cron expression is valid but matches no date, such as 31 February. People use this to
     /// disable a line.
-    #[cfg(all(feature = "calendar", feature = "internals"))]
+    #[cfg(feature = "calendar")]
     pub fn never_matches(expression: &str) -> bool {
         fields::read(&expression.to_lowercase()).is_ok_and(|parsed| parsed.never_matches())
     }
 
     /// Returns `true` if `word` could be a cron weekday or year. The crontab parser uses this to find where the command
     /// starts.
-    #[cfg(all(feature = "calendar", feature = "internals"))]
+    #[cfg(feature = "calendar")]
     pub fn is_last_field(word: &str) -> bool {
         fields::may_be_last_field(&word.to_lowercase())
     }
@@ -159,13 +157,12 @@ impl Schedule {
     /// # Errors
     ///
     /// Returns an error if the zone has no name.
-    #[cfg(all(feature = "calendar", feature = "internals"))]
+    #[cfg(feature = "calendar")]
     pub fn machine_zone() -> Result<String> {
         Ok(canonical_zone_name(&zone::of_machine()?))
     }
 
     /// Returns the reasons why the schedule may not mean what its author intended.
-    #[cfg_attr(not(feature = "internals"), allow(dead_code, reason = "the command prints them"))]
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }

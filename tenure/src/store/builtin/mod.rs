@@ -197,7 +197,6 @@ fn check_url(url: &str) -> Result<()> {
 }
 
 /// Parses a URL in its store's dialect.
-#[cfg_attr(not(feature = "internals"), allow(dead_code, reason = "the memory store does not use it"))]
 fn parse_url(url: &str) -> Result<Url<'_>> {
     Url::parse(url, |url| find(url).map(|(_driver, scheme)| scheme))
 }

@@ -34,14 +34,12 @@ pub struct Properties {
     /// `None` if the store has a clock that overtakes those tokens.
     pub(crate) max_passes: Option<u64>,
     /// Whether a transaction in the store's database can verify a lock, and keep others out until it ends.
-    #[cfg_attr(not(any(feature = "postgres", feature = "internals")), expect(dead_code, reason = "nobody asks"))]
     pub(crate) verifies_transactions: bool,
     /// The advice to give a user who starts a transaction on a store without commits.
     pub(crate) instead_of_commits: &'static str,
     /// How many bytes of an attempt's output the store keeps.
     pub(crate) max_log: usize,
     /// Whether a replaced note may keep using space until a compaction, so that frequent writes can fill the store.
-    #[cfg_attr(not(feature = "internals"), expect(dead_code, reason = "only the CLI stores output"))]
     pub(crate) keeps_old_writes: bool,
     /// Whether [`NoteStore::peek_batch`](super::NoteStore::peek_batch) sends a request. If it doesn't, its success says
     /// nothing about the store's health.

@@ -20,7 +20,6 @@ pub(crate) struct Dialect {
     pub(crate) target: Target,
     pub(crate) login_end: LoginEnd,
     /// Whether the word in `scheme://word@host` may be a password, in which case it's never shown.
-    #[cfg_attr(not(feature = "internals"), expect(dead_code, reason = "only the command shows URLs"))]
     pub(crate) user_may_be_password: bool,
     /// The path may contain an `@` if the URL has a login.
     pub(crate) allows_at_in_path: bool,

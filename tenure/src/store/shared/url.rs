@@ -8,7 +8,7 @@
 //! number.
 
 #![cfg_attr(
-    not(all(feature = "redis", feature = "postgres", feature = "etcd", feature = "sqlite", feature = "internals")),
+    not(all(feature = "redis", feature = "postgres", feature = "etcd", feature = "sqlite")),
     allow(dead_code, reason = "each store uses a part")
 )]
 
@@ -449,7 +449,6 @@ pub(crate) fn decode(text: &str, part: &str) -> Result<String> {
 }
 
 /// Truncates user input for quoting in a message.
-#[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
 pub fn shorten_for_message(text: &str) -> String {
     const MAX_CHARS: usize = 200;
     match text.char_indices().nth(MAX_CHARS) {

@@ -1,7 +1,7 @@
 //! Changes to many jobs at once.
 
 use futures_util::future::try_join_all;
-use tenure::job::internals::{forget_all, pause_all, resume_all};
+use tenure::internals::job::{forget_all, pause_all, resume_all};
 use tenure::{Key, Result};
 
 use super::jobs::rare_job;

@@ -7,13 +7,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join;
-use tenure::job::internals::{Attempt, Log, MAX_LOG, Plan, Schedule, Slot, break_with_cause, read_log};
+use tenure::internals::job::{Attempt, AttemptEnd, Log, MAX_LOG, Plan, Schedule, Slot, break_with_cause, read_log};
 use tenure::job::{AlertEvent, Job, Outcome, Run, RunInfo, RunResult, Skip, Stopped};
 use tenure::store::Note;
 use tenure::{Client, Guard, Result};
 use tokio::sync::Notify;
 
 use crate::checks::jobs::{RARELY, rare_job};
+use crate::daemon::begin_if_due;
 use crate::world::{LONG, World, eventually, is_free, ms, soon};
 
 type Alerts = Arc<Mutex<Vec<(AlertEvent, String)>>>;
@@ -173,17 +174,17 @@ pub(crate) async fn a_slow_attempt_raises_one_alert_on_any_machine_and_keeps_run
 }
 
 /// Starts an attempt as the CLI does.
-async fn begin<'a>(client: &Client, name: &str, plan: &'a Plan) -> Result<(Guard, Attempt<'a>)> {
-    let slot = Slot::of_caller(plan, SystemTime::now(), SystemTime::now(), Duration::ZERO).await?;
+async fn begin(client: &Client, name: &str, plan: &Arc<Plan>) -> Result<(Guard, Box<Attempt>)> {
+    let mut slot = Slot::of_caller(plan, SystemTime::now(), SystemTime::now(), Duration::ZERO).await?;
     assert!(slot.check(Duration::ZERO, drop).await?.is_none());
     let guard = client.lock(name).await?;
-    let attempt = slot.begin(&guard).await?.expect("an attempt is due");
+    let attempt = begin_if_due(&mut slot, &guard).await?.expect("an attempt is due");
     Ok((guard, attempt))
 }
 
 pub(crate) async fn output_is_stored_until_no_command_can_show_it(world: &World) -> Result<()> {
     let (ours, theirs, name) = world.pair().await;
-    let plan = Plan::new(&ours, &name, Schedule::every(RARELY, None)?, 9, None)?.with_logs(true);
+    let plan = Arc::new(Plan::new(&ours, &name, Schedule::every(RARELY, None)?, 9, None)?.with_logs(true));
     let flood: Vec<u8> = (0..=u8::MAX).cycle().take(MAX_LOG).collect();
     let log = Log { tail: flood.clone().into(), printed: 1 << 40, is_final: false };
     let limit = match theirs.store().capabilities().kind {
@@ -198,9 +199,9 @@ pub(crate) async fn output_is_stored_until_no_command_can_show_it(world: &World)
     attempt.log_writer().unwrap().write_if_due(log.clone()).await?;
     assert_eq!(read_log(&theirs, &name, &last_run(&theirs, &name).await?).await?, Some(expected.clone()));
     guard.release().await?;
-    let (guard, attempt) = begin(&ours, &name, &plan).await?;
+    let (guard, mut attempt) = begin(&ours, &name, &plan).await?;
     let writer = attempt.log_writer().unwrap();
-    attempt.end(None, Some(0), None).await?;
+    attempt.record_end(&AttemptEnd::default()).await?;
     writer.finish(Some(log), true).await?;
     guard.release().await?;
 
@@ -225,7 +226,7 @@ fn log_of(text: &'static str) -> Log {
 
 pub(crate) async fn a_redrawn_line_replaces_its_earlier_state(world: &World) -> Result<()> {
     let (ours, theirs, name) = world.pair().await;
-    let plan = Plan::new(&ours, &name, Schedule::every(RARELY, None)?, 1, None)?.with_logs(true);
+    let plan = Arc::new(Plan::new(&ours, &name, Schedule::every(RARELY, None)?, 1, None)?.with_logs(true));
     let (_guard, attempt) = begin(&ours, &name, &plan).await?;
     let run = last_run(&theirs, &name).await?;
     let mut writer = attempt.log_writer().unwrap();
@@ -238,8 +239,8 @@ pub(crate) async fn a_redrawn_line_replaces_its_earlier_state(world: &World) -> 
 
 pub(crate) async fn forgotten_output_never_comes_back(world: &World) -> Result<()> {
     let (ours, theirs, name) = world.pair().await;
-    let plan = Plan::new(&ours, &name, Schedule::every(RARELY, None)?, 1, None)?.with_logs(true);
-    let (_guard, attempt) = begin(&ours, &name, &plan).await?;
+    let plan = Arc::new(Plan::new(&ours, &name, Schedule::every(RARELY, None)?, 1, None)?.with_logs(true));
+    let (_guard, mut attempt) = begin(&ours, &name, &plan).await?;
     let mut writer = attempt.log_writer().unwrap();
     writer.write_if_due(log_of("secret")).await?;
     theirs.job(&*name).forget().await?;
@@ -247,7 +248,7 @@ pub(crate) async fn forgotten_output_never_comes_back(world: &World) -> Result<(
     // A scheduler stores the job again.
     let slot = Slot::of_caller(&plan, SystemTime::now(), SystemTime::now(), Duration::ZERO).await?;
     slot.check(Duration::ZERO, drop).await?;
-    attempt.end(Some("exit code 1"), Some(1), Some("secret")).await?;
+    attempt.record_end(&AttemptEnd { output: Some("secret".to_owned()), ..AttemptEnd::failure("exit code 1") }).await?;
     writer.finish(Some(log_of("secret")), false).await?;
 
     let failure = theirs.job(&*name).history().await?.unwrap().last_failure.unwrap();

@@ -1,15 +1,18 @@
 //! The list of machines, and the jobs that belong to one of them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use tenure::job::internals::{Description, IfMissing, Lookout, Member, Plan, Report, Schedule};
+use tenure::internals::job::{Description, IfMissing, Lookout, Member, Plan, Report, Schedule};
 use tenure::job::{AlertEvent, MachineInfo, MachineState, Outcome};
 use tenure::{Client, ErrorKind, Result};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
+use crate::checks::job_restore::lose_notes;
 use crate::checks::jobs::rare_job;
+use crate::deployment::{Deployment, LONGEST_TTL};
 use crate::world::World;
 
 /// These checks make their rounds without waiting, so one would take the machines of another for dead.
@@ -116,7 +119,7 @@ pub(crate) async fn a_job_that_no_machine_runs_raises_one_alert(world: &World) -
     let schedule = Schedule::every(Duration::from_millis(100), Some("UTC"))?;
     let mut alerts = Vec::new();
     for client in [ours, theirs] {
-        let plan = Plan::new(&client, &name, schedule.clone(), 1, None)?.with_hook(true);
+        let plan = Arc::new(Plan::new(&client, &name, schedule.clone(), 1, None)?.with_hook(true));
         let mut lookout = Lookout::new(&plan, IfMissing::Create);
         let until_check_is_due = async {
             lookout.look().await;
@@ -135,5 +138,63 @@ pub(crate) async fn a_job_that_no_machine_runs_raises_one_alert(world: &World) -
 
     assert_eq!(alerts.iter().map(|alert| alert.event).collect::<Vec<_>>(), [AlertEvent::Missed]);
     assert!(alerts[0].cause.contains("none of its machines started it"), "{}", alerts[0].cause);
+    Ok(())
+}
+
+pub(crate) async fn a_host_that_dies_with_the_stores_data_stays_listed(world: &World) -> Result<()> {
+    let world = World::apart(Deployment::start(world.deployment.kind, None, LONGEST_TTL));
+    let client = world.client().await;
+    let dead = Daemon::start(&world, "shop", false, &["ship"]).await?;
+    let mut survivor = Daemon::start(&world, "shop", false, &[]).await?;
+    let mut reports = Vec::new();
+
+    lose_notes(&client, |key| key.starts_with("tenure-job:") || key == dead.job("ship")).await?;
+    for _ in 0..5 {
+        survivor.round(&mut reports).await?;
+    }
+    assert!(dead.info(&client).await?.is_some() && exists(&client, &dead.job("ship")).await?);
+    assert_eq!(reports, [Report::Unattended(dead.description.host_jobs)]);
+    Ok(())
+}
+
+pub(crate) async fn two_daemons_with_one_host_name_are_told_apart(world: &World) -> Result<()> {
+    let _roster = ROSTER.lock().await;
+    let client = world.client().await;
+    for (boot, is_other_machine) in [("aaaa0000", false), ("3fa90000", true)] {
+        let mut elder = Daemon::start(world, &world.name(), false, &["ship"]).await?;
+        elder.description.boot = Some("aaaa0000".to_owned());
+        let plain = elder.description.host.clone();
+        let description = Description { boot: Some(boot.to_owned()), ..elder.description.clone() };
+        let mut younger = Daemon { member: Member::new(&world.client().await, |_pid| false), description };
+
+        let (mut of_elder, mut of_younger) = (Vec::new(), Vec::new());
+        for _ in 0..4 {
+            younger.round(&mut of_younger).await?;
+            elder.round(&mut of_elder).await?;
+        }
+        let page = Report::SharedName(std::process::id());
+        assert_eq!(of_elder.contains(&page), !is_other_machine);
+        let alias = format!("{plain}~3fa9");
+        assert!(
+            of_younger.contains(&if is_other_machine { Report::Rename(alias.clone()) } else { page }),
+            "{of_younger:?}"
+        );
+
+        if is_other_machine {
+            younger.description = Description { host: alias, plain_host: Some(plain.clone()), ..younger.description };
+        }
+        for _ in 0..3 {
+            younger.round(&mut of_younger).await?;
+        }
+        assert!(
+            of_younger.contains(&if is_other_machine { Report::NameIsFree } else { Report::NameIsOurs }),
+            "{of_younger:?}"
+        );
+
+        younger.description = Description { host: plain.clone(), plain_host: None, ..younger.description };
+        younger.round(&mut of_younger).await?;
+        younger.stop().await?;
+        client.forget_machine(&plain).await?;
+    }
     Ok(())
 }

@@ -7,6 +7,7 @@ pub(crate) mod holds;
 pub(crate) mod job_bulk;
 pub(crate) mod job_changes;
 pub(crate) mod job_control;
+pub(crate) mod job_incidents;
 pub(crate) mod job_restore;
 pub(crate) mod jobs;
 pub(crate) mod leaders;

@@ -8,7 +8,7 @@ pub(super) fn cut(far: &FarClient) {
     far.links.iter().for_each(|link| link.drop_requests(10 * LONG));
 }
 
-fn heal(far: &FarClient) {
+pub(super) fn heal(far: &FarClient) {
     far.links.iter().for_each(testkit::Link::heal);
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tenure::Client;
-use tenure::job::internals::{Plan, Schedule};
+use tenure::internals::job::{Plan, Schedule};
 
 use super::mistakes::Mistake;
 use super::options::Options;
@@ -42,6 +42,25 @@ pub(crate) struct Job {
     pub(crate) input: String,
     pub(super) variables: Variables,
     pub(crate) mistake: Option<Mistake>,
+    /// Equal for lines that do the same work, whatever their names. `None` with `--each-host`.
+    pub(crate) line_hash: Option<u32>,
+    pub(crate) namesake: Option<Namesake>,
+}
+
+/// The same `--each-host` line under this machine's other host name.
+#[derive(Clone, Debug)]
+pub(crate) enum Namesake {
+    /// The job of the machine that has kept the plain host name.
+    Elder(String),
+    /// Our own job from before we took the plain name back.
+    Former(String),
+}
+
+impl Namesake {
+    pub(crate) fn name(&self) -> &str {
+        let (Self::Elder(name) | Self::Former(name)) = self;
+        name
+    }
 }
 
 impl Job {
@@ -76,8 +95,10 @@ impl Job {
 
     pub(crate) fn plan(&self, client: &Client, schedule: Schedule) -> tenure::Result<Plan> {
         let plan = Plan::new(client, &self.name, schedule, self.options.attempts, self.options.late)?;
+        let elder = self.namesake.as_ref().filter(|namesake| matches!(namesake, Namesake::Elder(_)));
         Ok(plan
             .with_backoff()
+            .paused_with(elder.map(Namesake::name))
             .with_app(self.app.clone())
             .with_attempt_delay(self.options.attempt_delay)
             .with_warn_after(self.options.warn_after)

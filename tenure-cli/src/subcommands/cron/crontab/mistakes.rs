@@ -2,7 +2,7 @@
 //! their lines, so that an upgrade never stops a whole crontab.
 
 use clap::Command;
-use tenure::job::internals::Schedule;
+use tenure::internals::job::Schedule;
 
 use super::line::{self, Line};
 use super::options::Options;

@@ -9,6 +9,7 @@ mod habits;
 mod job;
 mod label;
 mod line;
+mod line_hash;
 mod mistakes;
 mod name;
 mod options;
@@ -29,14 +30,13 @@ use siphasher::sip::SipHasher13;
 
 use self::habits::shell::features::Features;
 use self::job::Variable;
-pub(super) use self::job::{DEFAULT_SHELL, Job};
+pub(super) use self::job::{DEFAULT_SHELL, Job, Namesake};
 pub(super) use self::options::Options;
 pub(super) use self::parser::StoreVariable;
 use self::parser::{Parser, Warning};
 pub(super) use self::placement::parse_tag;
 use super::{Cron, parse_app};
 use crate::shared::exit::{Failure, Result};
-use crate::shared::identity;
 use crate::shared::output::{count, truncate_long_words};
 use crate::shared::process::folder;
 
@@ -124,6 +124,10 @@ pub(super) fn read(
 
     // The shared list of variables is only complete now.
     let all_variables: Arc<[Variable]> = Arc::from(std::mem::take(&mut parser.variables));
+    // Nothing else tells two applications apart, which may well have the same line.
+    if !parser.namer.has_generic_prefix() {
+        line_hash::add_to(&mut parser.jobs, &all_variables);
+    }
     let mut features = Features::default();
     let mut warnings = Vec::new();
     for job in &mut parser.jobs {
@@ -155,7 +159,7 @@ pub(super) fn read(
     }
 
     // This must follow the warnings, because the names they suggest have to work on every host.
-    let host = identity::host();
+    let host = cron.host();
     parser.add_host_to_names(&host).map_err(Failure::usage)?;
     let digest = format!("{:08x}", SipHasher13::new().hash(&bytes) >> 32);
     let mut daemon_options = Options::default();

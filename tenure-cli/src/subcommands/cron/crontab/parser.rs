@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use nix::unistd::User;
 use tenure::Client;
-use tenure::job::internals::{Schedule, useless_delay_warning};
+use tenure::internals::job::{Schedule, useless_delay_warning};
 
 use super::job::{Job, Variable, Variables};
 use super::label;
@@ -64,7 +64,7 @@ pub(super) struct Parser {
     detached_comment: Option<DetachedComment>,
     previous_line_resembles_options: bool,
     options_reader: options::Reader,
-    namer: Namer,
+    pub(super) namer: Namer,
     /// A variable that affects a default name and may differ between machines.
     pub(super) variable_in_names: Option<String>,
     /// Whether --app or the environment has named the application.
@@ -366,6 +366,8 @@ impl Parser {
             command,
             has_pipefail: false,
             has_stand_in: false,
+            line_hash: None,
+            namesake: None,
             input: input.unwrap_or_default(),
             variables: Variables { all: Arc::default(), count_above: self.variables.len() },
             mistake,

@@ -53,7 +53,6 @@ pub(in crate::job) fn warning(name: &str) -> Option<String> {
 }
 
 /// Returns the name of the zone that programs on this machine use.
-#[cfg(feature = "internals")]
 pub(in crate::job) fn of_machine() -> Result<String> {
     let Some(variable) = std::env::var_os("TZ") else { return of_localtime() };
     let variable = variable.to_string_lossy();

@@ -3,8 +3,6 @@
 //! Without a policy, Postgres only rejects new rows. `SELECT`, `UPDATE` and `DELETE` succeed and find nothing, so a
 //! held lock would look free. Only the catalog can distinguish that from an empty table.
 
-#![cfg_attr(not(feature = "internals"), allow(dead_code, unreachable_pub, reason = "the other crates use it"))]
-
 use serde::Deserialize;
 
 use super::connection::user_connection::literal;

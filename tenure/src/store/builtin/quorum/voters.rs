@@ -3,8 +3,6 @@
 //! Any two majorities share a node, and a node never grants a lock that conflicts with a hold, or under a fencing token
 //! that isn't later than its last. So holds never overlap, and later grants get later tokens.
 
-#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports some of this"))]
-
 use std::hash::Hasher;
 
 use siphasher::sip::SipHasher13;

@@ -27,7 +27,6 @@ const ROOT: u32 = 0;
 /// # Errors
 ///
 /// Returns [`ErrorKind::Missing`] if the directory doesn't exist, or [`ErrorKind::Denied`] if we can't create the file.
-#[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
 pub fn create(path: &Path) -> Result<()> {
     // Under POSIX, closing any descriptor for a file releases all of the process's locks on it, including SQLite's. So
     // no other thread may start using the new file until `file` is closed. The mutex guarantees that, because `file` is

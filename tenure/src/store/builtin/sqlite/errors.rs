@@ -26,7 +26,6 @@ pub(super) fn old_format_in_use(path: &Path) -> Error {
 }
 
 /// Converts a SQLite error for the file at `path` into one of ours, with advice.
-#[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
 pub fn explain(path: &Path, error: rusqlite::Error) -> Error {
     use ErrorCode::{CannotOpen, DatabaseCorrupt, DiskFull, NotADatabase, PermissionDenied, ReadOnly, SystemIoFailure};
 

@@ -3,8 +3,6 @@
 //! SQLite tracks its process's file locks in memory. A child inherits that bookkeeping but not the locks, so other
 //! processes would think that the file is unused, and remove its log and shared memory from under the child.
 
-#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
-
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 

@@ -128,7 +128,6 @@ fn is_mount_point(_: &Path) -> bool {
 
 /// The database, log and shared memory files that this process has open.
 #[derive(Debug, Default)]
-#[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
 pub struct Files {
     database: Opened,
     log: Opened,
@@ -169,7 +168,6 @@ impl Opened {
     }
 }
 
-#[cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it"))]
 impl Files {
     /// Gives the side files the database's group, and records which file each of the three paths refers to. Call this
     /// once SQLite has opened all of them.

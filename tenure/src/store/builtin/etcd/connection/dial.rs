@@ -41,7 +41,6 @@ pub(crate) struct Chosen {
     pub(crate) member: Member,
     pub(super) cluster: Cluster,
     /// The errors from the other addresses.
-    #[cfg_attr(not(feature = "internals"), allow(dead_code, reason = "only the doctor reports them"))]
     pub(crate) failures: Vec<Error>,
 }
 

@@ -33,7 +33,6 @@ pub(crate) fn resolve_command(keys: &Keys, txid: &Txid, always_writes: bool) -> 
 /// # Errors
 ///
 /// [`ErrorKind::Invalid`] for a transaction that can never be carried out.
-#[cfg(feature = "internals")]
 pub fn command_for(prefix: &str, commit: &Commit) -> Result<Cmd> {
     let always_writes = false;
     commit_command(&Keys::new(prefix), commit, always_writes)

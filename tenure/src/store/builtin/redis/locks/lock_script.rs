@@ -26,7 +26,6 @@ const USUAL_BYTES: usize = 512;
 
 /// The command that applies an operation. Notifications go to `inbox`, unless it's empty. Without a clock, no new
 /// grants are made.
-#[cfg(feature = "internals")]
 pub fn command(lock: &str, clock: Option<&str>, op: &Op, inbox: &str) -> Cmd {
     command_with_clocks(lock, clock.as_slice(), op, inbox)
 }
@@ -179,7 +178,6 @@ pub(super) fn fence_of(time: &[u8]) -> Option<u64> {
 }
 
 /// A notification that was published to `inbox`.
-#[cfg(feature = "internals")]
 pub fn notification(text: &str, inbox: Inbox) -> Option<crate::record::Notification> {
     crate::record::Notification::parse(text, inbox)
 }
@@ -226,7 +224,6 @@ struct StoredTombstone {
 /// # Errors
 ///
 /// [`ErrorKind::Corrupt`] for a damaged record.
-#[cfg(feature = "internals")]
 pub fn snapshot(answers: Vec<Value>) -> Result<Snapshot> {
     snapshot_with(answers, decode)
 }

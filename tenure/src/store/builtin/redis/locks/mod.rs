@@ -4,8 +4,6 @@
 //! operation. `votes.rs` selects the quorum operations that can share one script call. `commit.rs` writes the user's
 //! keys under a held lock. `read.rs` lists and reads locks, using `legacy.rs` for records in the legacy format.
 
-#![cfg_attr(not(feature = "internals"), expect(unreachable_pub, reason = "`internals` exports it for tests"))]
-
 pub mod commit;
 pub(super) mod legacy;
 pub mod lock_script;

@@ -55,7 +55,6 @@ pub fn short_reply(op: &Op, now: Micros) -> Reply {
 }
 
 /// The commands for these operations on their locks. All must ask for votes, or all must return them.
-#[cfg(feature = "internals")]
 pub fn commands(ops: &[(&str, &Op)], clock: &str, inbox: &str) -> Vec<redis::Cmd> {
     use crate::store::builtin::redis::connection::vote;
 

@@ -15,7 +15,6 @@ use redis::{Arg, Cmd, Value};
 use super::connector::Connector;
 use super::connector::grants::Grants;
 use super::connector::session::Session;
-#[cfg(feature = "internals")]
 use super::sessions::Id;
 use super::target::Target;
 use crate::base::env::{Env, Executor, Moment};
@@ -169,7 +168,6 @@ impl ServerConnection {
     }
 
     /// Identifies the current session, or the next one if it opens soon.
-    #[cfg(feature = "internals")]
     pub(crate) async fn session_id(&self) -> Result<Id> {
         self.0.process.check_not_forked()?;
         Ok(self.0.session().await?.id)

@@ -1,0 +1,30 @@
+//! The options that decide when a job's attempts may start.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use super::delay::Delay;
+use super::stored::state::State;
+use super::time::schedule::Schedule;
+use crate::record::Micros;
+
+#[derive(Clone, Debug)]
+pub(super) struct Rules {
+    pub(super) schedule: Schedule,
+    pub(super) attempts: u32,
+    pub(super) late: Option<Duration>,
+    pub(super) delay: Delay,
+}
+
+impl Rules {
+    pub(super) fn has_same_schedule(&self, state: &State) -> bool {
+        self.schedule.as_str() == state.timetable.schedule
+    }
+
+    /// Returns the time after which a slot gets no attempt, unless an operator requests one. `period` is the time from
+    /// that slot to the next one.
+    pub(super) fn last_start(&self, period: &Range<Micros>) -> Micros {
+        let late = self.late.map_or(Micros::MAX, |late| Micros::try_from(late.as_micros()).unwrap_or(Micros::MAX));
+        period.end.min(period.start.saturating_add(late))
+    }
+}
