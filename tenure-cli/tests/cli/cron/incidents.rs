@@ -75,7 +75,7 @@ fn a_daemon_resolves_the_outage_that_its_predecessor_has_reported() {
 #[test]
 #[ignore = "ci: an outage takes 10 s to count"]
 fn an_outage_resolves_after_a_restart_with_another_store() {
-    let mut gone = Store::redis();
+    let mut gone = Store::durable_redis();
     let site = Store::sqlite();
     write(&site, "# tenure: x\n@every 1s true\n");
     let mut first = start(&site, "first", &format!("--store={} shop", gone.url));
