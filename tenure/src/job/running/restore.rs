@@ -113,7 +113,9 @@ impl Backup {
             .is_none_or(|saved| saved.state.paused_until != state.paused_until || saved.server != server);
         if may_have_changed || self.is_pause_stale {
             let read = unless_its_server_is_down(client, key, || SavedPause::read(client, key)).await?;
-            if read.is_some() && !server.has_restarted(plan) {
+            // The pause may have been lost since the last repair, in which case the next one needs our copy.
+            let is_lost = |read| pause.as_ref().is_some_and(|ours| ours.lasts_at(time) && ours.is_newer_than(read));
+            if read.as_ref().is_some_and(|read| !is_lost(read)) && !server.has_restarted(plan) {
                 pause = read;
                 self.is_pause_stale = false;
             }

@@ -176,10 +176,13 @@ impl SavedPause {
 
     /// Whether the store has an older pause than this one.
     pub(in crate::job) async fn is_lost(&self, client: &Client, key: &Key) -> Result<bool> {
-        let Self(stored) = Self::read(client, key).await?;
+        Ok(self.is_newer_than(&Self::read(client, key).await?))
+    }
+
+    pub(in crate::job) fn is_newer_than(&self, Self(stored): &Self) -> bool {
         // The versions start over after a loss, so a pause from after it can have a lower one than ours.
         let is_older = stored.version() < self.0.version() && stored.data.since <= self.0.data.since;
-        Ok(is_older && !self.0.is_damaged)
+        is_older && !self.0.is_damaged
     }
 
     pub(in crate::job) async fn write(&self, client: &Client, key: &Key) -> Result<()> {
