@@ -140,6 +140,8 @@ fn after_a_break_everything_gives_the_same_cause() {
     let store = Store::redis();
     let broken = start_job(&store, "--attempts=2 --ttl=2m --grace=30s", STUBBORN);
     let pid = number_in(&store.path("pid"));
+    // Otherwise it kills its command a second after the break, and records its own end.
+    broken.signal(Signal::STOP);
     let (_, said) = run_line(&store, "break -y x");
     assert!(said.contains("Attempt 2 of 2 may start") && said.contains("`tenure jobs pause`"), "{said}");
     assert!(!said.contains("jobs stop"), "{said}");
@@ -151,7 +153,7 @@ fn after_a_break_everything_gives_the_same_cause() {
 
     let _next = start_job(&store, "--attempts=2", HANG);
     wait_for_file(&store.path("began"));
-    store.shell(&format!("kill -KILL {pid}"));
+    broken.signal(Signal::CONT);
     assert_eq!(broken.code(), 76);
     assert_eq!(hooks(&store), format!("interrupted host {cause}\n"));
     for line in ["jobs", "jobs history x"] {
