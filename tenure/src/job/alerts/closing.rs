@@ -67,7 +67,7 @@ pub(in crate::job) async fn take_incident_of(
     Ok(None)
 }
 
-/// Returns whether a change hook was told that the job `name` is failing, and hasn't heard otherwise since.
+/// Returns whether the job `name` has been reported as failing, and not yet as recovered.
 ///
 /// # Errors
 ///

@@ -124,8 +124,8 @@ impl<H: Clone + PartialEq> Incidents<H> {
         self.changed.notify_one();
     }
 
-    /// Moves the witnesses that `is_moved` selects to another hook, which is told of their incidents. A hook that is left
-    /// without a witness hears no more, because both hooks may well reach the same pager.
+    /// Moves the witnesses that `is_moved` selects to another hook, which then reports their incidents. The old hook
+    /// doesn't report a recovery, because both hooks may reach the same pager.
     pub fn move_to_hook(&self, hook: &H, is_moved: impl Fn(&str) -> bool) {
         let mut moved = Vec::new();
         self.pages.lock().retain_mut(|page| {
