@@ -1,5 +1,7 @@
 //! A client that has just used a free lock writes without reading first.
 
+use std::time::Instant;
+
 use tenure::record::{Acquire, Op, Outcome, Refusal, Release, Role};
 use tenure::store::{Etcd, Store};
 
@@ -20,13 +22,43 @@ pub(crate) async fn take_and_release(store: &Etcd, name: &str) {
     tokio::time::sleep(ms(3)).await;
 }
 
+/// Notices whether a step took so long that a store may have abandoned a guess, which leaves its lease to expire.
+#[derive(Default)]
+struct Stopwatch {
+    has_stalled: bool,
+}
+
+impl Stopwatch {
+    async fn time<T>(&mut self, step: impl Future<Output = T>) -> T {
+        let start = Instant::now();
+        let output = step.await;
+        self.has_stalled |= start.elapsed() >= ms(500);
+        output
+    }
+}
+
+/// Runs `steps` on a new server, and starts over if the machine stalled during one of them.
+async fn without_stall(steps: impl AsyncFn(&Etcd, u16, &mut Stopwatch)) -> (testkit::Etcd, Etcd) {
+    for _ in 0..20 {
+        let server = testkit::Etcd::start();
+        let store = connect(server.port()).await;
+        let mut stopwatch = Stopwatch::default();
+        steps(&store, server.port(), &mut stopwatch).await;
+        if !stopwatch.has_stalled {
+            return (server, store);
+        }
+    }
+    panic!("a step took half a second in each of 20 attempts");
+}
+
 #[tokio::test]
 async fn free_locks_in_a_row_need_no_reads_and_leave_no_leases() {
-    let server = testkit::Etcd::start();
-    let store = connect(server.port()).await;
-    for _ in 0..100 {
-        take_and_release(&store, "a").await;
-    }
+    let (server, _store) = without_stall(async |store, _port, stopwatch| {
+        for _ in 0..100 {
+            stopwatch.time(take_and_release(store, "a")).await;
+        }
+    })
+    .await;
     let transactions = server.calls("Txn");
     assert!(transactions < 300, "{transactions}");
     until("no lease is left", async || leases(&server) == 0).await;
@@ -59,20 +91,23 @@ async fn a_guess_overlooks_no_holder_waiter_tombstone_or_later_fence() {
 
 #[tokio::test]
 async fn a_guessed_hold_has_its_whole_ttl_and_outlives_the_end_of_another() {
-    let server = testkit::Etcd::start();
-    let (ours, theirs) = (connect(server.port()).await, connect(server.port()).await);
-    for name in ["a", "b", "c"] {
-        take_and_release(&ours, name).await;
-    }
-    done(&ours, "c", Op::Acquire(Acquire { ttl: secs(600), ..request(1) })).await;
-    hold(&ours, "a", 1).await;
-    done(&theirs, "a", release(1)).await;
-    assert_eq!(done(&ours, "a", release(1)).await, Outcome::NotHeld { was: Role::None });
-    for _ in 0..2 {
-        take_and_release(&ours, "a").await;
-    }
-    hold(&ours, "b", 1).await;
-    until("only the leases of the two holds are left", async || leases(&server) == 2).await;
+    let (server, ours) = without_stall(async |ours, port, stopwatch| {
+        let theirs = connect(port).await;
+        for name in ["a", "b", "c"] {
+            stopwatch.time(take_and_release(ours, name)).await;
+        }
+        stopwatch.time(done(ours, "c", Op::Acquire(Acquire { ttl: secs(600), ..request(1) }))).await;
+        stopwatch.time(hold(ours, "a", 1)).await;
+        stopwatch.time(done(&theirs, "a", release(1))).await;
+        assert_eq!(stopwatch.time(done(ours, "a", release(1))).await, Outcome::NotHeld { was: Role::None });
+        for _ in 0..2 {
+            stopwatch.time(take_and_release(ours, "a")).await;
+        }
+        stopwatch.time(hold(ours, "b", 1)).await;
+    })
+    .await;
+    until("only the leases of the two holds are left", async || leases(&server) <= 2).await;
+    assert_eq!(leases(&server), 2);
     assert_eq!(holders(&ours, "b").await, [request(1).id]);
     assert!(seconds_left(&server, "c") > 500);
 }

@@ -40,6 +40,23 @@ impl Daemon {
         Ok(daemon)
     }
 
+    /// Starts a daemon with our description, on a machine with this boot ID.
+    async fn start_younger_twin(&self, world: &World, boot: &str) -> Result<Self> {
+        let client = world.client().await;
+        let started = async || Ok::<_, tenure::Error>(self.info(&client).await?.expect("it is listed").started);
+        let our_start = started().await?;
+        // A client's reading of the store's clock lags, so a daemon that starts right after us may record an earlier
+        // time. The two would then swap roles.
+        loop {
+            let description = Description { boot: Some(boot.to_owned()), ..self.description.clone() };
+            let mut twin = Self { member: Member::new(&world.client().await, |_pid| false), description };
+            twin.round(&mut Vec::new()).await?;
+            if started().await? > our_start {
+                return Ok(twin);
+            }
+        }
+    }
+
     fn job(&self, line: &str) -> String {
         format!("{line}@{}", self.description.host)
     }
@@ -164,8 +181,7 @@ pub(crate) async fn two_daemons_with_one_host_name_are_told_apart(world: &World)
         let mut elder = Daemon::start(world, &world.name(), false, &["ship"]).await?;
         elder.description.boot = Some("aaaa0000".to_owned());
         let plain = elder.description.host.clone();
-        let description = Description { boot: Some(boot.to_owned()), ..elder.description.clone() };
-        let mut younger = Daemon { member: Member::new(&world.client().await, |_pid| false), description };
+        let mut younger = elder.start_younger_twin(world, boot).await?;
 
         let (mut of_elder, mut of_younger) = (Vec::new(), Vec::new());
         for _ in 0..4 {
