@@ -34,11 +34,11 @@ const OF_A_CHANGE: &[Step] = &[
     ("kubernetes", || test::tier(Tier::Kubernetes)),
     ("page", page),
     ("examples", test::examples),
-    ("orm", test::orm),
-    ("kubeconfig", kubernetes::kubeconfig),
 ];
 
 const OF_A_RELEASE: &[Step] = &[
+    ("orm", test::orm),
+    ("kubeconfig", kubernetes::kubeconfig),
     ("long", || test::tier(Tier::Long)),
     ("optimised", test::optimised),
     ("features", lint::features),

@@ -51,8 +51,9 @@ async fn any_number_of_machines_waits_alike_and_the_one_that_has_failed_goes_las
         {
             let with_delay = |job: Job| delay.into_iter().map(secs).fold(job, Job::attempt_delay);
             let world = World::new(1);
+            sleep(PERIOD - 10).await;
             let starts = keep_schedules(&world, machines, with_delay);
-            sleep(2 * PERIOD - 1).await;
+            sleep(PERIOD + 9).await;
             assert_eq!(pauses(&starts), expected, "{machines} machines");
             let takes_turns = starts.all().windows(2).all(|pair| pair[0].0 != pair[1].0);
             assert!(takes_turns, "{machines} machines");

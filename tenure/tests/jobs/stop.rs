@@ -33,17 +33,18 @@ fn hang_on_schedule(job: Job, log: &Starts) -> tenure::job::Started {
 async fn work_is_cancelled_after_the_grace_period_and_only_later_slots_run() {
     for (grace, seconds) in [(None, 10), (Some(secs(0)), 0), (Some(secs(90)), 90)] {
         let (world, log, calls) = (World::new(1), Starts::new(), Calls::new());
-        let _machines = [(); 3].map(|()| hang_on_schedule(alerting(hourly(&world.client()), &world, &calls), &log));
-        sleep(3_700).await;
+        let job = || world.client().job("x").every(secs(600)).attempts(5);
+        let _machines = [(); 3].map(|()| hang_on_schedule(alerting(job(), &world, &calls), &log));
+        sleep(700).await;
 
         let asked_at = Instant::now();
-        let Stopped::Cancelled(run) = hourly(&world.client()).stop_run(None, grace).await.unwrap() else { panic!() };
+        let Stopped::Cancelled(run) = job().stop_run(None, grace).await.unwrap() else { panic!() };
         assert!((secs(seconds)..secs(seconds + 6)).contains(&asked_at.elapsed()), "{:?}", asked_at.elapsed());
         assert!(run.cause().unwrap().ends_with("(the work was cancelled)"), "{run:?}");
         assert!(log.running().is_none() && info(&world).await.has_failed());
 
-        sleep(3_600).await;
-        assert_eq!((log.all(), calls.all()), (vec![(3_600, 1), (7_200, 1)], vec![]));
+        sleep(600).await;
+        assert_eq!((log.all(), calls.all()), (vec![(600, 1), (1_200, 1)], vec![]));
     }
 }
 

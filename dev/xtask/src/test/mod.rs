@@ -133,7 +133,7 @@ fn left_out(programs: &[Program], unbuilt: &[String], is_left_out: impl Fn(&Test
         text += &format!("  the test programs {}\n", unbuilt.join(", "));
     }
     text + "  the doctests and examples, the loom models and the kubeconfig: `cargo xtask ci examples orm loom kubeconfig`\n\
-            `.ci/run` runs all but the tiers long, optimised and compat. `cargo xtask release` runs everything."
+            `.ci/run` runs all but orm, kubeconfig and the tiers long, optimised and compat. `cargo xtask release` runs everything."
 }
 
 /// Builds all test programs and examples of the workspace.
