@@ -9,7 +9,7 @@ use tenure::job::{Alert, AlertReason, Job, WorkError};
 use tenure::{Client, Key};
 use tokio::task::JoinSet;
 
-use crate::support::{fail, minutely, once};
+use crate::support::{fail, lose_notes, minutely, once};
 use crate::world::{Fault, FaultyStore, Log, World, secs, sleep};
 
 /// The key, the event and the reason of each report.
@@ -112,6 +112,28 @@ async fn a_forgotten_job_that_comes_back_is_only_resolved_by_a_success() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_forgotten_jobs_incident_is_resolved_even_if_the_store_loses_the_list() {
+    for is_list_replaced in [false, true] {
+        let (world, pages) = (World::new(1), Pages::new());
+        let [job, other] = ["x", "y"].map(|name| paging(world.client().job(name).every(secs(60)), &pages));
+        fail(job.clone(), "disk full").await;
+        job.forget().await.unwrap();
+        with_closers(&world, None, &pages, async |_| {
+            sleep(10).await;
+            lose_notes(&world, |_| true).await;
+            if is_list_replaced {
+                fail(other.clone(), "disk full").await;
+                other.forget().await.unwrap();
+            }
+            sleep(600).await;
+        })
+        .await;
+        let reports: Vec<_> = pages.all().into_iter().filter(|page| page.starts_with("x ")).collect();
+        assert_eq!(reports, ["x failing failed", "x recovered forgotten"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn another_application_leaves_an_orphan_alone() {
     let (world, pages) = (World::new(1), Pages::new());
     let job = paging(minutely(&world.client()), &pages);
@@ -211,4 +233,25 @@ async fn a_new_hook_resolves_the_page_that_the_old_one_has_opened() {
     incidents.withdraw(|_| true);
     incidents.report_next(&report).await;
     assert_eq!(calls.all(), [("old", Failing), ("new", Recovered)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_hook_reports_the_recovery_that_a_broken_one_could_not() {
+    let (incidents, calls) = (Incidents::new(World::new(1).env.clone()), Log::new());
+    let report = async |change: &Alert, hook: &&'static str| {
+        calls.begin((*hook, change.event));
+        *hook != "broken"
+    };
+    incidents.open(conflict(), "broken", "x");
+    incidents.report_next(&report).await;
+    incidents.withdraw(|_| true);
+    incidents.report_next(&report).await;
+
+    incidents.move_to_hook(&"of another job", |witness| witness == "y");
+    incidents.move_to_hook(&"repaired", |witness| witness == "x");
+    for _ in 0..2 {
+        incidents.report_next(&report).await;
+        sleep(3_600).await;
+    }
+    assert_eq!(calls.all(), [("broken", Failing), ("broken", Recovered), ("repaired", Recovered)]);
 }

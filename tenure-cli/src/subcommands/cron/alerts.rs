@@ -143,12 +143,11 @@ impl<'a> Alerts<'a> {
         }
     }
 
-    /// Opens an incident for the job's `--on-change`, until the job withdraws the `topic`.
+    /// Opens an incident until the job withdraws the `topic`. That includes a job without `--on-change`, because a
+    /// reload may add one.
     pub(super) fn open(&self, job: &Rc<Job>, topic: Topic, key: String, reason: AlertReason, cause: &str) {
-        if job.options.on_change.is_some() {
-            let incident = Incident { key, app: job.app.clone(), reason, cause: cause.to_owned() };
-            self.incidents.open(incident, ChangeHook(job.clone()), &witness(&job.name, &topic));
-        }
+        let incident = Incident { key, app: job.app.clone(), reason, cause: cause.to_owned() };
+        self.incidents.open(incident, ChangeHook(job.clone()), &witness(&job.name, &topic));
     }
 
     /// Resolves the outage that an earlier process may have reported for the job.
@@ -160,7 +159,7 @@ impl<'a> Alerts<'a> {
                 reason: AlertReason::Outage,
                 cause: String::new(),
             };
-            self.incidents.resolve_inherited(incident, ChangeHook(job.clone()));
+            self.incidents.resolve_inherited(incident, ChangeHook(job.clone()), &witness(&job.name, &Topic::Outage));
         }
     }
 

@@ -103,6 +103,20 @@ fn a_reload_gives_an_open_page_to_the_new_hook() {
     assert_eq!(read(&store, "fixed"), "tenure:error:x failing\n");
 }
 
+#[test]
+fn a_hook_that_a_reload_adds_hears_of_an_open_incident() {
+    let store = Store::sqlite();
+    damage_job(&store);
+    write(&store, "# tenure: x\n@every 366d true\n");
+    let daemon = Daemon::of(&store, "web1", store.line("cron --tz=UTC --app=shop shop"));
+    daemon.wait_for("cannot run");
+
+    write(&store, "# tenure: x --on-change 'echo $TENURE_NAME $TENURE_EVENT >> pages'\n@every 366d true\n");
+    daemon.signal(Signal::HUP);
+    wait_for_lines(&store, "pages", 1);
+    assert_eq!(read(&store, "pages"), "tenure:error:x failing\n");
+}
+
 fn damage_job(store: &Store) {
     let damage = async {
         let note = tenure::store::Note::new(1, "damaged")?;

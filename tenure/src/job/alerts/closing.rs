@@ -2,7 +2,8 @@
 //! daemon that kept them [in memory](super::incidents) is gone.
 //!
 //! A list that all jobs share names them, each with the time at which it's due. A daemon keeps postponing that time for
-//! its own incidents. Once it has passed, any daemon of the same application reports the recovery.
+//! its own incidents. Once it has passed, any daemon of the same application reports the recovery. Those
+//! daemons also put the entries back if the store loses the list.
 
 use std::time::Duration;
 
@@ -46,6 +47,8 @@ struct Page {
     entries: Vec<(Orphan, Micros)>,
     #[serde(rename = "more")]
     has_next: bool,
+    /// When the first entry was added. This tells the page from one that replaced it after the store had lost it.
+    created: Micros,
 }
 
 /// Deletes the incident of a forgotten job unless it's open, in which case the caller has to [`add`] it. It's kept in
@@ -92,6 +95,9 @@ pub(in crate::job) async fn add(client: &Client, orphans: &[Orphan]) -> Result<(
     let mut unlisted = orphans.to_vec();
     for number in 0..MAX_PAGES {
         let add_to = |page: &mut Page| {
+            if page.created == 0 {
+                page.created = now;
+            }
             page.entries.retain(|(listed, due)| *due >= oldest_kept && !orphans.contains(listed));
             for orphan in &unlisted {
                 page.entries.push((orphan.clone(), due));
@@ -135,9 +141,12 @@ async fn now(client: &Client) -> Result<Micros> {
 /// One daemon's watch over the list.
 #[derive(Debug, Default)]
 pub struct Closer {
-    /// The entries of the previous round, if that succeeded. Every entry is due after an outage, so its daemon gets one
-    /// round to postpone it.
+    /// The application's entries, as we last read them.
     seen: Vec<(Orphan, Micros)>,
+    /// The list's first page at that time.
+    first_page: Option<Companion<Page>>,
+    /// Every entry is due after an outage, so its daemon gets one round to postpone it.
+    has_previous_round_succeeded: bool,
 }
 
 impl Closer {
@@ -174,24 +183,37 @@ impl Closer {
         is_own_app: impl Fn(Option<&str>) -> bool,
         report: impl AsyncFn(&Alert) -> bool,
     ) -> Result<()> {
-        let seen_before = std::mem::take(&mut self.seen);
-        let pages = read_pages(client).await?;
+        let may_claim = std::mem::take(&mut self.has_previous_round_succeeded);
+        let mut pages = read_pages(client).await?;
+        if self.has_lost_entries(&pages[0]) {
+            let orphans: Vec<Orphan> = self.seen.iter().map(|(orphan, _)| orphan.clone()).collect();
+            add(client, &orphans).await?;
+            pages = read_pages(client).await?;
+        }
+
         let mut seen = Vec::new();
-        for (number, page) in pages.into_iter().enumerate() {
-            for entry in page.entries.into_iter().filter(|(orphan, _)| is_own_app(orphan.app.as_deref())) {
-                if seen_before.contains(&entry) && claim(client, number, &entry).await? {
-                    resolve(client, &entry.0, &report).await?;
+        for (number, page) in pages.iter().enumerate() {
+            for entry in page.data.entries.iter().filter(|(orphan, _)| is_own_app(orphan.app.as_deref())) {
+                let is_claimed = may_claim && self.seen.contains(entry) && claim(client, number, entry).await?;
+                if is_claimed && resolve(client, &entry.0, &report).await? {
+                    continue;
                 }
-                seen.push(entry);
+                seen.push(entry.clone());
             }
         }
-        self.seen = seen;
+        *self = Self { seen, first_page: pages.into_iter().next(), has_previous_round_succeeded: true };
         Ok(())
+    }
+
+    fn has_lost_entries(&self, first_page: &Companion<Page>) -> bool {
+        let Some(earlier) = &self.first_page else { return false };
+        let is_lost = first_page.data.created != earlier.data.created || first_page.version() < earlier.version();
+        is_lost && !self.seen.is_empty()
     }
 }
 
 /// Also shortens the list if its last page is empty, so that an idle daemon gets back to one read.
-async fn read_pages(client: &Client) -> Result<Vec<Page>> {
+async fn read_pages(client: &Client) -> Result<Vec<Companion<Page>>> {
     let mut pages: Vec<Companion<Page>> = Vec::new();
     while pages.len() < MAX_PAGES && pages.last().is_none_or(|page| page.data.has_next) {
         pages.push(Companion::read(client, &key_for_all_jobs(), Part::Closing(pages.len()), ReadFor::Decision).await?);
@@ -202,9 +224,9 @@ async fn read_pages(client: &Client) -> Result<Vec<Page>> {
         && before_last.data.entries.is_empty()
         && last.data.entries.is_empty()
     {
-        before_last.write_and_reload(client, &Page::default()).await?;
+        before_last.write_and_reload(client, &Page { has_next: false, ..before_last.data.clone() }).await?;
     }
-    Ok(pages.into_iter().map(|page| page.data).collect())
+    Ok(pages)
 }
 
 /// Postpones an entry that is due, for as long as a hook may take. Returns `false` if another daemon was faster.
@@ -223,13 +245,15 @@ async fn claim(client: &Client, page: usize, entry: &(Orphan, Micros)) -> Result
     Ok(change_page(client, page, postpone).await?.entries.contains(&claimed))
 }
 
-async fn resolve(client: &Client, orphan: &Orphan, report: &impl AsyncFn(&Alert) -> bool) -> Result<()> {
-    let job = Key::new(orphan.key.as_str()).ok().filter(|_| orphan.is_job);
+/// Returns whether the orphan is now off the list.
+async fn resolve(client: &Client, orphan: &Orphan, report: &impl AsyncFn(&Alert) -> bool) -> Result<bool> {
+    let job = if orphan.is_job { Key::new(orphan.key.as_str()).ok() } else { None };
     if let Some(job) = &job
         && State::read(client, job).await?.is_some()
     {
         // The job is back, so its own machines resolve the incident.
-        return remove(client, std::slice::from_ref(orphan)).await;
+        remove(client, std::slice::from_ref(orphan)).await?;
+        return Ok(true);
     }
 
     let (reason, cause) = if orphan.is_job {
@@ -239,12 +263,13 @@ async fn resolve(client: &Client, orphan: &Orphan, report: &impl AsyncFn(&Alert)
     };
     let time = to_system_time(client.core.store.env.wall());
     if !report(&Alert::without_run(&orphan.key, reason, time, cause.to_owned())).await {
-        return Ok(());
+        return Ok(false);
     }
     if let Some(job) = &job {
         companion::remove(client, &Part::Condition.key(job)).await?;
     }
-    remove(client, std::slice::from_ref(orphan)).await
+    remove(client, std::slice::from_ref(orphan)).await?;
+    Ok(true)
 }
 
 #[cfg(test)]
@@ -253,7 +278,7 @@ mod tests {
 
     #[test]
     fn a_page_keeps_its_stored_form() {
-        let stored = r#"{"entries":[[{"key":"ship@web1","app":"shop","job":true},7]],"more":false}"#;
+        let stored = r#"{"entries":[[{"key":"ship@web1","app":"shop","job":true},7]],"more":false,"created":5}"#;
         let page: Page = serde_json::from_str(stored).unwrap();
         assert!(page.entries[0].0.is_job);
         assert_eq!(serde_json::to_string(&page).unwrap(), stored);

@@ -49,6 +49,8 @@ struct Page<H> {
     incident: Incident,
     hook: H,
     witnesses: BTreeSet<String>,
+    /// The witness that left last. Its hook owes the recovery.
+    last_witness: String,
     /// What the latest try reported. This counts even if the try failed, since the hook may have paged someone first.
     has_reported_failing: bool,
     failed_tries: usize,
@@ -91,8 +93,13 @@ impl<H: Clone + PartialEq> Incidents<H> {
     }
 
     /// Reports the end of an incident that an earlier process may have opened, unless it's open now.
-    pub fn resolve_inherited(&self, incident: Incident, hook: H) {
-        self.change(incident, hook, |page| page.has_reported_failing |= !page.is_failing());
+    pub fn resolve_inherited(&self, incident: Incident, hook: H, witness: &str) {
+        self.change(incident, hook, |page| {
+            if !page.is_failing() {
+                page.has_reported_failing = true;
+                witness.clone_into(&mut page.last_witness);
+            }
+        });
     }
 
     fn change(&self, incident: Incident, hook: H, change: impl FnOnce(&mut Page<H>)) {
@@ -100,11 +107,11 @@ impl<H: Clone + PartialEq> Incidents<H> {
         let known = pages.iter().position(|page| page.incident.key == incident.key && page.hook == hook);
         let index = known.unwrap_or(pages.len());
         if known.is_none() {
-            let witnesses = BTreeSet::new();
             pages.push(Page {
                 incident,
                 hook,
-                witnesses,
+                witnesses: BTreeSet::new(),
+                last_witness: String::new(),
                 has_reported_failing: false,
                 failed_tries: 0,
                 retry_at: NEVER,
@@ -118,7 +125,9 @@ impl<H: Clone + PartialEq> Incidents<H> {
     pub fn withdraw(&self, is_gone: impl Fn(&str) -> bool) {
         let mut pages = self.pages.lock();
         for page in pages.iter_mut() {
-            page.witnesses.retain(|witness| !is_gone(witness));
+            if let Some(witness) = page.witnesses.extract_if(.., |witness| is_gone(witness)).last() {
+                page.last_witness = witness;
+            }
         }
         pages.retain(|page| !page.is_over());
         self.changed.notify_one();
@@ -128,8 +137,10 @@ impl<H: Clone + PartialEq> Incidents<H> {
     /// doesn't report a recovery, because both hooks may reach the same pager.
     pub fn move_to_hook(&self, hook: &H, is_moved: impl Fn(&str) -> bool) {
         let mut moved = Vec::new();
+        let mut unreported_recoveries = Vec::new();
         self.pages.lock().retain_mut(|page| {
-            if !page.witnesses.iter().any(|witness| is_moved(witness)) {
+            let is_recovery_moved = !page.is_failing() && is_moved(&page.last_witness);
+            if !is_recovery_moved && !page.witnesses.iter().any(|witness| is_moved(witness)) {
                 return true;
             }
             if page.hook == *hook {
@@ -137,11 +148,18 @@ impl<H: Clone + PartialEq> Incidents<H> {
                 page.hook = hook.clone();
                 return true;
             }
+            if is_recovery_moved {
+                unreported_recoveries.push((page.incident.clone(), page.last_witness.clone()));
+                return false;
+            }
             let witnesses: Vec<String> = page.witnesses.extract_if(.., |witness| is_moved(witness)).collect();
             moved.push((page.incident.clone(), witnesses, page.has_reported_failing));
             page.is_failing()
         });
 
+        for (incident, witness) in unreported_recoveries {
+            self.resolve_inherited(incident, hook.clone(), &witness);
+        }
         for (incident, witnesses, was_reported) in moved {
             self.change(incident, hook.clone(), |page| {
                 if was_reported && !page.has_reported_failing {
@@ -209,7 +227,7 @@ impl<H: Clone + PartialEq> Incidents<H> {
         let alert = if page.is_failing() {
             Alert::without_run(key, *reason, time, cause.clone())
         } else {
-            Alert::without_run(key, AlertReason::Ended, time, "it has ended".to_owned())
+            Alert::without_run(key, AlertReason::Ended, time, "the problem is over".to_owned())
         };
         Some((alert, page.hook.clone()))
     }
