@@ -93,7 +93,9 @@ impl Due {
         // shows.
         let level = if self.has_warned_of_schedule { Level::Error } else { Level::Info };
         reporter.say_at(level, &Event::Skipped { slot: slot.clone(), reason: skipped.skip.to_string() });
-        if let Some(warning) = self.lateness_warning().filter(|_| skipped.skip == Skip::TooLate) {
+        if skipped.skip == Skip::TooLate
+            && let Some(warning) = self.lateness_warning()
+        {
             reporter.say(&warning);
         }
 

@@ -74,7 +74,9 @@ impl<'w, 'a> CommandWork<'w, 'a> {
     /// Call this once the command has run. `log_error` says why its final output wasn't stored.
     pub(super) fn finish(self, log_error: Option<String>) -> Ran {
         let ran = self.ran.expect("the command has run");
-        if let Some(error) = log_error.filter(|_| !ran.has_reported_log_error) {
+        if !ran.has_reported_log_error
+            && let Some(error) = log_error
+        {
             self.session.reporter.say(&Event::NoLog { error });
         }
         ran
@@ -82,7 +84,9 @@ impl<'w, 'a> CommandWork<'w, 'a> {
 
     fn announce(&self, attempt: &Attempt) {
         let reporter = self.session.reporter;
-        if let Some(warning) = self.lateness_warning.as_ref().filter(|_| attempt.number() == 1) {
+        if attempt.number() == 1
+            && let Some(warning) = &self.lateness_warning
+        {
             reporter.say(warning);
         }
         reporter.say(&Event::Began { slot: slot_name(attempt.slot()), attempt: attempt.number() });
@@ -134,7 +138,7 @@ impl<'w, 'a> CommandWork<'w, 'a> {
         self.session.supervision.attempt = Some(AttemptLink { leftovers: sender, stop_orders: live.stop_orders() });
 
         let Session { options, reporter, .. } = *self.session;
-        let hook = self.hook.filter(|_| !options.job.from_cron);
+        let hook = if options.job.from_cron { None } else { self.hook };
         let mut is_recorded = false;
         let talk_to_store = async {
             // `live` pauses while the failure is recorded. If it accepted a stop meanwhile, it could overwrite that record.
@@ -173,7 +177,7 @@ impl Work for CommandWork<'_, '_> {
         self.announce(attempt);
         let options = &self.session.options.job;
         let (tail, streams) = self.tail_and_pipes.take().unzip();
-        let tail_to_store = tail.as_ref().filter(|_| options.keep_output == Some(KeepOutput::All));
+        let tail_to_store = if options.keep_output == Some(KeepOutput::All) { tail.as_ref() } else { None };
         let mut live = Live::new(attempt, self.session.supervision.grace, tail_to_store, self.session.reporter);
         let Supervised { mut ending, command_end, is_recorded } = match self.report_interrupted(attempt).await {
             // Skip the command, and record the attempt as if the signal had killed it.
@@ -196,7 +200,7 @@ impl Work for CommandWork<'_, '_> {
         let end = AttemptEnd { output, ..result::of_command(&ending, &self.session.signals, options) };
         let log = tail_to_store.map(Tail::log_so_far);
         let Live { log_writer, has_reported_error: has_reported_log_error, .. } = live;
-        let unfinished_tail = tail.filter(|_| must_copy_all_output);
+        let unfinished_tail = if must_copy_all_output { tail } else { None };
         self.ran = Some(Ran { ending, command_end, failure: None, unfinished_tail, has_reported_log_error });
         Worked { end, has_outlasted_leftovers: is_recorded.then_some(command_end.was_lock_held), log_writer, log }
     }
@@ -227,7 +231,8 @@ impl Work for CommandWork<'_, '_> {
         // A hook could page someone or retry the slot, which the operator who stopped the attempt doesn't want. But an
         // attempt without a recorded result counts as interrupted.
         let is_recorded = recorded.is_ok();
-        if let Some(ran) = self.ran.as_mut().filter(|_| end.by != EndedBy::Stop || !is_recorded) {
+        let is_failure_for_hook = end.by != EndedBy::Stop || !is_recorded;
+        if is_failure_for_hook && let Some(ran) = &mut self.ran {
             ran.failure = result::for_hook(attempt, end).map(|attempt| OwnFailure { attempt, is_recorded });
         }
     }

@@ -180,7 +180,10 @@ fn state_words(job: &JobInfo) -> Vec<&'static str> {
 }
 
 fn is_late(job: &JobInfo) -> bool {
-    let Some(slot) = job.next_slot.filter(|_| job.paused.is_none()) else { return false };
+    if job.paused.is_some() {
+        return false;
+    }
+    let Some(slot) = job.next_slot else { return false };
     let is_long_due = job.read_at.duration_since(slot).is_ok_and(|delay| delay > LATE_AFTER);
     is_long_due || overdue_since(job).is_some()
 }

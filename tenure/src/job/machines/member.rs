@@ -265,7 +265,8 @@ impl Member {
         }
 
         let own = self.listing.as_ref().and_then(|listing| listing.entry.data.as_ref());
-        let twin = self.twin.as_ref().filter(|_| self.sightings.is_lasting() && !description.host_jobs.is_empty());
+        let splits_our_jobs = self.sightings.is_lasting() && !description.host_jobs.is_empty();
+        let twin = if splits_our_jobs { self.twin.as_ref() } else { None };
         let remedy = own.zip(twin).map(|(own, twin)| (Remedy::of(own, &twin.entry), twin.entry.pid));
         let was_shared = std::mem::replace(&mut self.is_name_shared, matches!(remedy, Some((Remedy::Page, _))));
         match remedy {

@@ -84,8 +84,10 @@ pub(super) struct Elder {
 impl Elder {
     /// Call this with its entry in each round.
     pub(super) fn is_gone(&mut self, entry: Option<Entry>) -> bool {
-        let is_unchanged = entry == self.entry;
-        self.rounds_unchanged = Some(self.rounds_unchanged.filter(|_| is_unchanged).map_or(0, |rounds| rounds + 1));
+        self.rounds_unchanged = match self.rounds_unchanged {
+            Some(rounds) if entry == self.entry => Some(rounds + 1),
+            _ => Some(0),
+        };
         let is_leaving = entry.as_ref().is_some_and(|entry| entry.state != MachineState::Up);
         self.entry = entry;
         is_leaving || self.rounds_unchanged >= Some(ROUNDS_UNTIL_GONE)

@@ -99,7 +99,7 @@ async fn write_next_attempt(slot: &mut Slot, guard: &Guard) -> Result<Beginning>
         let mut history = Appender::default();
         if let Some(previous) = &stored.run {
             // Stored output depends on the latest few attempts, which may be on two pages.
-            let likely_page = stored.page.filter(|_| !stored.has_logs && !plan.keeps_logs);
+            let likely_page = if stored.has_logs || plan.keeps_logs { None } else { stored.page };
             history =
                 repeat_in_outage(client, retry_for, || Appender::after(client, key, previous, likely_page)).await?;
         }

@@ -172,7 +172,10 @@ fn wait_before(next: NextAttempt, rules: &Rules, memory: &Memory, seen: &Seen<'_
     let Seen { state, period, time_for_result, .. } = seen;
     let follows_attempt = next.attempt > 1 && matches!(next.kind, Kind::Scheduled { .. });
     let is_asked_for = state.retry || state.has_trigger_at(now.wall);
-    let previous = state.run.as_ref().filter(|_| follows_attempt && !is_asked_for)?;
+    if !follows_attempt || is_asked_for {
+        return None;
+    }
+    let previous = state.run.as_ref()?;
     if !previous.has_ended() && !time_for_result.is_zero() {
         return Some(Decision::Wait { time: *time_for_result, why: Wait::LateResult });
     }

@@ -280,7 +280,7 @@ impl Lookout {
             let blocked_until = schedule.slot_at(run.ended().unwrap_or(run.started).min(now))?;
             causes.push(Entry::cause(run.started..blocked_until, GapReason::Busy, Some(&run.describe())));
         }
-        if let Some(cause) = self.cause.as_ref().filter(|_| !is_locked) {
+        if !is_locked && let Some(cause) = &self.cause {
             causes.push(Entry::cause(slots.clone(), GapReason::NotStarted, Some(cause)));
         }
         let fallback = if is_locked { Fallback { reason: GapReason::Busy, detail: None } } else { NO_MACHINE };

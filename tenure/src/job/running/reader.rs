@@ -117,7 +117,7 @@ impl Reader {
                 Repair::RetryIn(time) => plan.env().sleep(time).await,
             }
         };
-        if let Some(restored) = state.as_ref().filter(|_| was_lost) {
+        if was_lost && let Some(restored) = &state {
             memory.note_restore(slot.at, restored);
         }
         self.is_source_stored &= !was_lost && state.is_some();
@@ -146,7 +146,8 @@ impl Reader {
 
     /// The job can run without its source. If the write fails, we try again at the next read.
     async fn store_source(&mut self, plan: &Plan, state: &State) {
-        if let Some(source) = self.source.as_mut().filter(|_| !self.is_source_stored)
+        if !self.is_source_stored
+            && let Some(source) = &mut self.source
             && let Ok(other_names) = source.store(&plan.client, &plan.key, state).await
         {
             self.is_source_stored = true;

@@ -165,7 +165,7 @@ impl Backup {
         };
         self.others_first_until = None;
         let was_lost = state.is_some() && self.is_loss_unreported;
-        if let Some(state) = state.as_ref().filter(|_| was_lost) {
+        if was_lost && let Some(state) = &state {
             if state.has_unfinished_run() {
                 // A machine with a better copy may still be reconnecting.
                 alerts.late_results.expect();

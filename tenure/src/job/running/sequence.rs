@@ -93,7 +93,7 @@ pub async fn attempt<W: Work>(slot: &mut Slot, guard: &Guard, work: &mut W) -> R
 
     // Without output of its own, an attempt still deletes that of earlier ones. If this fails, the next one tries again.
     let mut log_error = None;
-    if let Some(writer) = log_writer.or_else(|| attempt.log_writer()).filter(|_| is_stored) {
+    if is_stored && let Some(writer) = log_writer.or_else(|| attempt.log_writer()) {
         let finish = Box::pin(writer.finish(log, end.error.is_none()));
         log_error = match slot.plan.env().timeout(FINAL_LOG_LIMIT, finish).await {
             Some(finished) => finished.err().map(|error| error.to_string()),
