@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::ask::Pending;
-use super::requests::State;
+use super::requests::{Request, State};
 use super::votes::Grant;
 use crate::base::backoff::Backoff;
 use crate::base::env::Moment;
@@ -27,6 +27,14 @@ struct Hold {
     until: Moment,
     /// All nodes that should have it.
     nodes: Vec<usize>,
+}
+
+impl Hold {
+    /// Whether the request still has this very hold. A renewal moves `held_until` and spawns its own copy task. After a
+    /// release, a new request may reuse the ID, and must not get our copies.
+    fn is_current(&self, request: &Request) -> bool {
+        !request.is_over && request.held_until == self.until
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -103,9 +111,7 @@ impl Inner {
     fn missing_copies(&self, hold: &Hold, attempt: CopyAttempt) -> Option<Missing> {
         let mut requests = self.requests.lock();
         let request = requests.get(hold.id)?;
-        // A renewal moves `held_until` and spawns its own copy task, so this one can stop.
-        let was_renewed = request.held_until != hold.until;
-        if request.is_over || was_renewed || self.env.now() >= hold.until {
+        if !hold.is_current(request) || self.env.now() >= hold.until {
             return None;
         }
 
@@ -123,7 +129,7 @@ impl Inner {
 
     async fn send_copies(self: &Arc<Self>, hold: &Hold, nodes: Vec<usize>, ttl: Duration) {
         let ops = match self.requests.lock().get(hold.id) {
-            Some(request) if !request.is_over => request.begin_copies_at(nodes, ttl),
+            Some(request) if hold.is_current(request) => request.begin_copies_at(nodes, ttl),
             _ => return,
         };
         self.send(&hold.key, ops).all_answers().await;
