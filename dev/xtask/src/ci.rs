@@ -28,15 +28,16 @@ const OF_A_CHANGE: &[Step] = &[
     ("test", || test::tier(Tier::Quick)),
     ("build", test::build),
     ("clippy", lint::clippy),
-    ("docs", lint::docs),
     ("loom", test::loom),
     ("slow", || test::tier(Tier::Ci)),
     ("kubernetes", || test::tier(Tier::Kubernetes)),
     ("page", page),
-    ("examples", test::examples),
+    ("doctests", test::doctests),
 ];
 
 const OF_A_RELEASE: &[Step] = &[
+    ("docs", lint::docs),
+    ("examples", test::examples),
     ("orm", test::orm),
     ("kubeconfig", kubernetes::kubeconfig),
     ("long", || test::tier(Tier::Long)),
@@ -60,8 +61,8 @@ const OF_A_RELEASE: &[Step] = &[
     ("package", package::release),
 ];
 
-/// The slow tests mostly wait. So in a whole run of `ci`, these steps use the idle processors meanwhile, each group in one process.
-const BESIDE_TESTS: [&[&str]; 2] = [&["clippy", "docs"], &["loom"]];
+/// The slow tests mostly wait. So in a whole run of `ci`, these steps use the idle processors meanwhile, each in its own process.
+const BESIDE_TESTS: [&str; 2] = ["clippy", "loom"];
 
 /// These steps write the files of a release. Each run makes them again, so that none is left from another commit.
 const MAKE_FILES: [&str; 2] = ["crates", "package"];
@@ -79,16 +80,14 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
     }
     let mut beside = Vec::new();
     for step in OF_A_CHANGE {
-        match BESIDE_TESTS.into_iter().find(|group| group.contains(&step.0)) {
-            Some(group) if group[0] == step.0 => beside.push((group, Instant::now(), start_beside_tests(group, args))),
-            Some(_) => {}
-            None => {
-                table.run(step);
-            }
+        if BESIDE_TESTS.contains(&step.0) {
+            beside.push((step.0, Instant::now(), start_beside_tests(step.0, args)));
+        } else {
+            table.run(step);
         }
     }
-    for (group, since, child) in beside {
-        table.add(&group.join(", "), since, child.and_then(|child| finish_beside_tests(group, child)));
+    for (name, since, child) in beside {
+        table.add(name, since, child.and_then(|child| finish_beside_tests(name, child)));
     }
     table.outcome()
 }
@@ -188,31 +187,31 @@ impl Table<'_> {
     }
 }
 
-/// Starts this program for a group of [`BESIDE_TESTS`], with a priority that lets it use only idle processors. Its output goes to a file, so that
+/// Starts this program for one of [`BESIDE_TESTS`], with a priority that lets it use only idle processors. Its output goes to a file, so that
 /// it does not mix with that of the tests.
-fn start_beside_tests(group: &[&str], args: &[&str]) -> Result<Child, String> {
+fn start_beside_tests(name: &str, args: &[&str]) -> Result<Child, String> {
     let start = || {
         let idle = ["chrt", "--idle", "0"];
         let prefix =
             if output(command(idle[0]).args(&idle[1..]).arg("true")).is_some() { idle } else { ["nice", "-n", "19"] };
-        let log = File::create(log_of(group))?;
+        let log = File::create(log_of(name))?;
         let mut steps = command(prefix[0]);
-        steps.args(&prefix[1..]).arg(std::env::current_exe()?).arg("ci").args(group).args(args);
+        steps.args(&prefix[1..]).arg(std::env::current_exe()?).args(["ci", name]).args(args);
         steps.stdout(log.try_clone()?).stderr(log).spawn()
     };
-    start().map_err(|error| format!("{} did not start: {error}", group.join(", ")))
+    start().map_err(|error| format!("{name} did not start: {error}"))
 }
 
-fn log_of(group: &[&str]) -> PathBuf {
-    target_folder().join(format!("beside-tests-{}.log", group[0]))
+fn log_of(name: &str) -> PathBuf {
+    target_folder().join(format!("beside-tests-{name}.log"))
 }
 
-fn finish_beside_tests(group: &[&str], mut child: Child) -> Outcome {
+fn finish_beside_tests(name: &str, mut child: Child) -> Outcome {
     let has_passed = child.wait().is_ok_and(|status| status.success());
-    let log = read(&log_of(group).to_string_lossy())?;
+    let log = read(&log_of(name).to_string_lossy())?;
     println!("{log}");
     let not_run = log.lines().filter_map(|line| Some(&line[line.find(NOT_RUN)?..]));
-    if has_passed { Ok(not_run.collect::<Vec<_>>().join("; ")) } else { Err("see their output above".to_owned()) }
+    if has_passed { Ok(not_run.collect::<Vec<_>>().join("; ")) } else { Err("see its output above".to_owned()) }
 }
 
 /// Lints and type-checks the script of `tenure ui`, and tests the page in Chromium. Only this step needs Node.

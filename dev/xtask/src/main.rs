@@ -60,23 +60,23 @@ cargo xtask: tests, checks and benchmarks of tenure
       or with sudo) without starting their services; with --no-install it only says what is missing. `cargo test` needs no server.
   cargo xtask ci [STEP…] [--skip STEP…]
       Runs all checks that a change must pass, or the named steps, which may also be those of a release. A change has:
-      tree layers fmt python deny advisories test build clippy docs loom slow kubernetes page examples.
+      tree layers fmt python deny advisories test build clippy loom slow kubernetes page doctests.
       Some steps, also of a release:
         test, slow     the tiers quick and ci
         loom           the loom models: the code with every order of threads
         kubernetes     the store and the command on a kube-apiserver that micromamba installs, or that of KUBERNETES_BIN=/path
         kubeconfig     the same for the command's feature of that name
         page           the web page in Chromium, with eslint and tsc; SCREENSHOTS=/path saves pictures
-        long           the promises on every store but Kubernetes with a minority down, after a rolling restart and in a change
-                       of members; the largest crowds
+        long           the promises on every store with a minority down, after a rolling restart and in a change of members;
+                       the largest crowds
         optimised      the crowds on SQLite at their stated limits, which assume an optimised build
         features       clippy for each feature alone
         systems        clippy for Windows and macOS
         hosts          the programs of dev/hosts, which add tenure to their own tokio, sqlx or rustls, without our lock file
         wine           the tests of dev/wine, built for Windows and run under Wine
   cargo xtask release [--skip STEP…]
-      Also runs orm kubeconfig long optimised features systems msrv hosts fuzz crates servers compat semver interop wine
-      simulate bugs job-bugs chaos-bugs deb package, and ends with one table.
+      Also runs docs examples orm kubeconfig long optimised features systems msrv hosts fuzz crates servers compat semver
+      interop wine simulate bugs job-bugs chaos-bugs deb package, and ends with one table.
       A step that cannot run on this machine fails, unless it is skipped. Another run on the same commit leaves out the
       checks that have passed, except advisories; delete target/passed to repeat them. Without a git host, ADVISORY_DB=/folder
       names a clone of RustSec's advisory-db.

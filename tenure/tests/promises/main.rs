@@ -14,7 +14,7 @@
 //! A test is named `store::promise`. Those named `long_incident::store::promise` check each promise again after an incident. The
 //! catalog says when a check runs, and what it weighs. `cargo xtask` gives each store a process, and so its own thread of tenure.
 //!
-//! On Redis, `lent_store::promise` and `long_unlent_store::promise` force the client's loans on and off.
+//! On Redis, the tests with `lent_` and `unlent_` in their names force the client's loans on and off.
 //!
 //! A slow machine must not make a check fail. So a check never demands that something is quick. It asks the store after a time has
 //! certainly passed, or it sets the alternative to a notification far beyond its patience.
@@ -83,17 +83,19 @@ fn main() -> ExitCode {
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
 }
 
-fn prefix_for(lending: Lending) -> &'static str {
+fn prefix_for(kind: Kind, lending: Lending) -> &'static str {
     match lending {
         Lending::WhenBusy => "",
-        Lending::Always => "lent_",
+        Lending::Always if kind == Kind::Redis => "lent_",
+        Lending::Always => "long_lent_",
         Lending::Never => "long_unlent_",
     }
 }
 
 fn workload_trial(kind: Kind, lending: Lending) -> Trial {
-    let name = format!("{}{}::workload", prefix_for(lending), kind.name());
-    declare(trial(name, move || run(workload::play(kind, lending))), kind, lending == Lending::Never, 4)
+    let prefix = prefix_for(kind, lending);
+    let name = format!("{prefix}{}::workload", kind.name());
+    declare(trial(name, move || run(workload::play(kind, lending))), kind, prefix.starts_with("long_"), 4)
 }
 
 /// Each change runs those in which the client itself has to deal with several servers, and one for each other topology.
@@ -121,9 +123,9 @@ fn promise_trials(kind: Kind, incident: Option<Incident>, lending: Lending) -> i
     let deployment = Arc::new(LazyLock::new(start));
     promises().filter_map(move |promise| {
         let prefix = match (incident, promise.runs) {
-            (None, Runs::Always) => prefix_for(lending).to_owned(),
+            (None, Runs::Always) => prefix_for(kind, lending).to_owned(),
             (None, _) if lending == Lending::Always => "long_lent_".to_owned(),
-            (None, _) if lending == Lending::Never => prefix_for(lending).to_owned(),
+            (None, _) if lending == Lending::Never => prefix_for(kind, lending).to_owned(),
             (Some(incident), Runs::Always) => format!("long_{}::", incident.name()),
             (Some(_), _) => return None,
             (None, Runs::Once) if matches!(kind, Kind::Sentinel | Kind::Cluster | Kind::PostgresQuorum) => {
@@ -152,8 +154,8 @@ fn check(promise: &Promise, deployment: Arc<Deployment>, effect: Option<Effect>,
 /// Gives a check on a store its tier and its weight.
 fn declare(trial: Trial, kind: Kind, is_long: bool, weight: u32) -> Trial {
     let tier = match kind {
-        Kind::Kubernetes => "kubernetes",
         _ if is_long => "long",
+        Kind::Kubernetes => "kubernetes",
         _ => "ci",
     };
     // Each client of a quorum of Postgres has many server processes, and Linux may give each as much time as all of this program.

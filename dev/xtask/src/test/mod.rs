@@ -97,7 +97,7 @@ fn prepare(last: Tier, installs: bool) -> Result<(Vec<Program>, Vec<String>), St
 
 fn run_tests(programs: &[Program], is_wanted: impl Fn(&Test) -> bool) -> Outcome {
     let mut variables = Vec::new();
-    if tests(programs).any(|test| is_wanted(test) && test.needs.tier == Tier::Kubernetes) {
+    if tests(programs).any(|test| is_wanted(test) && test.starts_api_servers()) {
         variables.push(("KUBERNETES_BIN", kubernetes::programs()?));
     }
     match processes::batches(programs, is_wanted) {
@@ -132,8 +132,9 @@ fn left_out(programs: &[Program], unbuilt: &[String], is_left_out: impl Fn(&Test
     if !unbuilt.is_empty() {
         text += &format!("  the test programs {}\n", unbuilt.join(", "));
     }
-    text + "  the doctests and examples, the loom models and the kubeconfig: `cargo xtask ci examples orm loom kubeconfig`\n\
-            `.ci/run` runs all but orm, kubeconfig and the tiers long, optimised and compat. `cargo xtask release` runs everything."
+    text + "  the doctests and the loom models: `cargo xtask ci doctests loom`\n\
+            `.ci/run` runs these, but not the tiers long, optimised and compat, or the programs in examples/. \
+            `cargo xtask release` runs everything."
 }
 
 /// Builds all test programs and examples of the workspace.
@@ -147,11 +148,16 @@ fn build_examples() -> Result<(), String> {
     stdout(&mut cargo_test("--no-run")).map(drop)
 }
 
-/// Runs the examples of the documentation, and the programs of `examples/`. Those are outside of the workspace, whose lock file cannot
-/// have both `sqlx` and `rusqlite`. With the workspace's profile, they share the dependencies that have the same features.
+/// Runs the examples of the API docs and of the manual.
+pub(crate) fn doctests() -> Outcome {
+    servers::ensure(true)?;
+    run(&mut cargo_test("--quiet --doc")).map(|()| String::new())
+}
+
+/// Runs the programs of `examples/`. They are outside of the workspace, whose lock file cannot have both `sqlx` and `rusqlite`. With
+/// the workspace's profile, they share the dependencies that have the same features.
 pub(crate) fn examples() -> Outcome {
     servers::ensure(true)?;
-    run(&mut cargo_test("--quiet --doc"))?;
     let mut programs = cargo("test --quiet --manifest-path examples/Cargo.toml --config profile.dev.debug=false");
     run(programs.arg("--target-dir").arg(target_folder()))?;
     let printed = errors(programs.args(["--color", "never", "--test", "guesses"]))?;

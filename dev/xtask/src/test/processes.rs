@@ -8,7 +8,6 @@ use std::process::{Child, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use super::programs::{Program, Test};
-use super::tier::Tier;
 use super::total::Total;
 use crate::run::target_folder;
 
@@ -16,7 +15,7 @@ use crate::run::target_folder;
 const PROCESSOR: usize = 8;
 /// The tests of one process share tenure's thread, so a process runs only this weight at a time, or one heavier test.
 const PROCESS: usize = 4;
-/// Each process of the tier `kubernetes` starts API servers, which add this weight.
+/// The weight that the API servers of a process add.
 const API_SERVERS: usize = 4;
 /// After this time without output, the running processes are named.
 const SILENCE: Duration = Duration::from_secs(120);
@@ -102,7 +101,7 @@ impl<'a> Batch<'a> {
 
     /// The weight of the tests that run after so many have ended.
     fn load(&self, ended: usize) -> usize {
-        let servers = if self.tests[0].needs.tier == Tier::Kubernetes { API_SERVERS } else { 0 };
+        let servers = if self.tests[0].starts_api_servers() { API_SERVERS } else { 0 };
         servers + self.weight() * self.tests.len().saturating_sub(ended).clamp(1, self.threads())
     }
 

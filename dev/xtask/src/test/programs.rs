@@ -25,6 +25,12 @@ pub(super) struct Test {
     pub(super) process: String,
 }
 
+impl Test {
+    pub(super) fn starts_api_servers(&self) -> bool {
+        self.needs.tier == Tier::Kubernetes || (self.needs.tier == Tier::Long && self.process.ends_with("kubernetes"))
+    }
+}
+
 /// Builds the programs that may have tests of `last` or of an earlier tier. Also returns the names of the other programs.
 pub(super) fn build(last: Tier) -> Result<(Vec<Program>, Vec<String>), String> {
     let mut wanted = Vec::new();
