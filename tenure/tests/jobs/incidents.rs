@@ -255,3 +255,33 @@ async fn a_new_hook_reports_the_recovery_that_a_broken_one_could_not() {
     }
     assert_eq!(calls.all(), [("broken", Failing), ("broken", Recovered), ("repaired", Recovered)]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_hook_that_another_job_still_has_keeps_its_recovery() {
+    let (incidents, calls) = (Incidents::new(World::new(1).env.clone()), Log::new());
+    let report = async |change: &Alert, hook: &&'static str| {
+        calls.begin((*hook, change.event));
+        true
+    };
+    for witness in ["x", "y"] {
+        incidents.open(conflict(), "shared", witness);
+    }
+    incidents.report_next(&report).await;
+    incidents.withdraw(|_| true);
+
+    incidents.move_to_hook(&"new", |witness| witness == "y");
+    for _ in 0..2 {
+        incidents.report_next(&report).await;
+    }
+    assert_eq!(calls.all(), [("shared", Failing), ("shared", Recovered), ("new", Recovered)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_incident_that_nobody_hears_of_is_not_listed() {
+    let world = World::new(1);
+    let (client, link) = world.machine(0);
+    let incidents = Incidents::<Option<&str>>::new(world.env.clone()).only_heard_if(Option::is_some);
+    incidents.open(conflict(), None, "x");
+    incidents.update_list(&client).await.unwrap();
+    assert_eq!(link.requests(), 0);
+}

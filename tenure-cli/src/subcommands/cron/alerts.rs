@@ -92,7 +92,7 @@ impl<'a> Alerts<'a> {
             new_duties: RefCell::default(),
             added: Notify::new(),
             unfinished: watch::Sender::new(0),
-            incidents: Incidents::new(Env::system()),
+            incidents: Incidents::new(Env::system()).only_heard_if(|ChangeHook(job)| job.options.on_change.is_some()),
             report_permits: Semaphore::new(PARALLEL),
             running_hooks: Cell::new(0),
             in_outage: RefCell::default(),

@@ -67,6 +67,8 @@ impl<'a> Runner<'a> {
         // The last error logged, so that we don't repeat it every minute.
         let mut reported_error = None;
         while let Some(job) = { latest_line.borrow_and_update().clone() } {
+            // The line may never get as far as an order.
+            self.alerts.update_hook(&job);
             let timing = Timing::of(&job);
             let prepared = tokio::select! {
                 biased;

@@ -143,8 +143,8 @@ async fn now(client: &Client) -> Result<Micros> {
 pub struct Closer {
     /// The application's entries, as we last read them.
     seen: Vec<(Orphan, Micros)>,
-    /// The list's first page at that time.
-    first_page: Option<Companion<Page>>,
+    /// The whole list at that time.
+    pages: Vec<Companion<Page>>,
     /// Every entry is due after an outage, so its daemon gets one round to postpone it.
     has_previous_round_succeeded: bool,
 }
@@ -185,7 +185,7 @@ impl Closer {
     ) -> Result<()> {
         let may_claim = std::mem::take(&mut self.has_previous_round_succeeded);
         let mut pages = read_pages(client).await?;
-        if self.has_lost_entries(&pages[0]) {
+        if self.has_lost_entries(&pages) {
             let orphans: Vec<Orphan> = self.seen.iter().map(|(orphan, _)| orphan.clone()).collect();
             add(client, &orphans).await?;
             pages = read_pages(client).await?;
@@ -201,15 +201,19 @@ impl Closer {
                 seen.push(entry.clone());
             }
         }
-        *self = Self { seen, first_page: pages.into_iter().next(), has_previous_round_succeeded: true };
+        *self = Self { seen, pages, has_previous_round_succeeded: true };
         Ok(())
     }
 
-    fn has_lost_entries(&self, first_page: &Companion<Page>) -> bool {
-        let Some(earlier) = &self.first_page else { return false };
-        let is_lost = first_page.data.created != earlier.data.created || first_page.version() < earlier.version();
-        is_lost && !self.seen.is_empty()
+    fn has_lost_entries(&self, pages: &[Companion<Page>]) -> bool {
+        !self.seen.is_empty() && self.pages.iter().zip(pages).any(|(earlier, later)| is_lost(earlier, later))
     }
+}
+
+/// Whether the store's `later` copy of a page doesn't descend from the `earlier` one.
+fn is_lost(earlier: &Companion<Page>, later: &Companion<Page>) -> bool {
+    let is_rolled_back = later.version() <= earlier.version() && later.data != earlier.data;
+    earlier.exists() && (is_rolled_back || later.data.created != earlier.data.created)
 }
 
 /// Also shortens the list if its last page is empty, so that an idle daemon gets back to one read.

@@ -41,6 +41,7 @@ pub struct Incidents<H> {
     changed: Notify,
     /// What we last put on the [list of orphans](closing).
     listed: Mutex<Vec<Orphan>>,
+    is_heard: fn(&H) -> bool,
 }
 
 /// One incident, for one hook.
@@ -49,8 +50,8 @@ struct Page<H> {
     incident: Incident,
     hook: H,
     witnesses: BTreeSet<String>,
-    /// The witness that left last. Its hook owes the recovery.
-    last_witness: String,
+    /// Those that have left. Their hooks owe the recovery.
+    former_witnesses: BTreeSet<String>,
     /// What the latest try reported. This counts even if the try failed, since the hook may have paged someone first.
     has_reported_failing: bool,
     failed_tries: usize,
@@ -79,7 +80,20 @@ impl<H> Page<H> {
 impl<H: Clone + PartialEq> Incidents<H> {
     /// Reports nothing until [`report_next`](Self::report_next) is called.
     pub fn new(env: Env) -> Self {
-        Self { env, pages: Mutex::new(Vec::new()), changed: Notify::new(), listed: Mutex::new(Vec::new()) }
+        Self {
+            env,
+            pages: Mutex::new(Vec::new()),
+            changed: Notify::new(),
+            listed: Mutex::new(Vec::new()),
+            is_heard: |_| true,
+        }
+    }
+
+    /// Sets which hooks reach anybody. The incidents of the others aren't listed in the store, where they would keep
+    /// another daemon's page from being resolved.
+    #[must_use]
+    pub fn only_heard_if(self, is_heard: fn(&H) -> bool) -> Self {
+        Self { is_heard, ..self }
     }
 
     /// Opens the incident for that hook, or adds a witness if it's already open.
@@ -97,7 +111,9 @@ impl<H: Clone + PartialEq> Incidents<H> {
         self.change(incident, hook, |page| {
             if !page.is_failing() {
                 page.has_reported_failing = true;
-                witness.clone_into(&mut page.last_witness);
+                // If it opens before the recovery is reported, this hook may not have heard of it yet.
+                page.retry_at = Moment::default();
+                page.former_witnesses.insert(witness.to_owned());
             }
         });
     }
@@ -111,7 +127,7 @@ impl<H: Clone + PartialEq> Incidents<H> {
                 incident,
                 hook,
                 witnesses: BTreeSet::new(),
-                last_witness: String::new(),
+                former_witnesses: BTreeSet::new(),
                 has_reported_failing: false,
                 failed_tries: 0,
                 retry_at: NEVER,
@@ -125,9 +141,7 @@ impl<H: Clone + PartialEq> Incidents<H> {
     pub fn withdraw(&self, is_gone: impl Fn(&str) -> bool) {
         let mut pages = self.pages.lock();
         for page in pages.iter_mut() {
-            if let Some(witness) = page.witnesses.extract_if(.., |witness| is_gone(witness)).last() {
-                page.last_witness = witness;
-            }
+            page.former_witnesses.extend(page.witnesses.extract_if(.., |witness| is_gone(witness)));
         }
         pages.retain(|page| !page.is_over());
         self.changed.notify_one();
@@ -139,7 +153,7 @@ impl<H: Clone + PartialEq> Incidents<H> {
         let mut moved = Vec::new();
         let mut unreported_recoveries = Vec::new();
         self.pages.lock().retain_mut(|page| {
-            let is_recovery_moved = !page.is_failing() && is_moved(&page.last_witness);
+            let is_recovery_moved = !page.is_failing() && page.former_witnesses.iter().any(|witness| is_moved(witness));
             if !is_recovery_moved && !page.witnesses.iter().any(|witness| is_moved(witness)) {
                 return true;
             }
@@ -149,8 +163,10 @@ impl<H: Clone + PartialEq> Incidents<H> {
                 return true;
             }
             if is_recovery_moved {
-                unreported_recoveries.push((page.incident.clone(), page.last_witness.clone()));
-                return false;
+                for witness in page.former_witnesses.extract_if(.., |witness| is_moved(witness)) {
+                    unreported_recoveries.push((page.incident.clone(), witness));
+                }
+                return !page.former_witnesses.is_empty();
             }
             let witnesses: Vec<String> = page.witnesses.extract_if(.., |witness| is_moved(witness)).collect();
             moved.push((page.incident.clone(), witnesses, page.has_reported_failing));
@@ -257,7 +273,7 @@ impl<H: Clone + PartialEq> Incidents<H> {
     /// This method is cancel safe.
     pub async fn update_list(&self, client: &Client) -> Result<()> {
         let mut open = Vec::new();
-        for Page { incident, .. } in self.pages.lock().iter() {
+        for Page { incident, .. } in self.pages.lock().iter().filter(|page| (self.is_heard)(&page.hook)) {
             let orphan = Orphan { key: incident.key.clone(), app: incident.app.clone(), is_job: false };
             if !open.contains(&orphan) {
                 open.push(orphan);
