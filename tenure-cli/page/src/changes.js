@@ -2,6 +2,7 @@
 
 /** @import { Picture, State } from "./state.js" */
 import { byId, element, update } from "./dom.js";
+import { localTime } from "./parts.js";
 import { ask } from "./server.js";
 
 const REASON_MAX = 200;
@@ -106,6 +107,8 @@ byId("main").addEventListener("click", ({ target, detail: clicks }) => {
     confirmChange(action, `This takes the lock “${name}” away from ${who}.`, { lock: name, handle });
   } else if (action === "trigger") {
     confirmChange(action, `This runs “${name}” once, right now. It can use up a pending attempt.`, { job: name });
+  } else if (action === "rerun") {
+    confirmChange("trigger", `This runs “${name}” once, right now, for its slot at ${localTime(slot)}.`, { job: name, slot });
   } else if (action === "retry") {
     const effect = `This allows one more attempt at the latest slot of “${name}”, or skips the delay if one is already planned.`;
     confirmChange(action, `${effect} ${slot}`, { job: name, after: fence });

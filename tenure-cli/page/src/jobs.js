@@ -28,7 +28,7 @@ export const JOB_COLUMNS = {
 
 /** @type {Columns<Run | Gap>} */
 const HISTORY_COLUMNS = {
-  Slot: (row) => ("slot" in row ? (row.triggered ? badge("triggered", "info") : time(row.slot)) : gapSlots(row)),
+  Slot: (row) => ("slot" in row ? runSlot(row) : gapSlots(row)),
   Result: (row) => badge(row.result),
   Attempt: (row) => "slot" in row && !row.triggered && `${row.attempt} of ${Math.max(row.attempt, row.attempts)}`,
   Machine: (row) => "slot" in row && row.host,
@@ -61,25 +61,39 @@ export function jobSections(job, { history, latest_slot, locks }, canChange) {
     Boolean(job.last_run || history?.gaps.length) &&
       section("Runs", "taller bars are longer runs; failures extend below the baseline", [
         ...(job.strip.length > 0 ? [strip("svg.strip.large", job.strip), element("div.spread.muted", ends)] : []),
-        ...(history ? historyTable(history) : [element("p.muted", "Loading history…")]),
+        ...(history ? historyTable(history, canChange && !job.paused && !isBusy && job.name) : [element("p.muted", "Loading history…")]),
       ]),
   ];
 }
 
 /** @param {Job} job @param {boolean} isLocked */
-function whyOverdue({ next_slot, last_run: run }, isLocked) {
+function whyOverdue({ next_slot, last_run: run, waiting_for }, isLocked) {
   const slot = `slot at ${localTime(next_slot)}`;
+  if (waiting_for) return `The ${slot} has not started, and the job is waiting for “${waiting_for}”.`;
   if (run?.result === "running") return `The ${slot} is waiting for the attempt that is still running on ${run.host}.`;
   if (isLocked) return `The ${slot} is waiting for the job's lock, whose holder is listed below.`;
   return `No machine has started the ${slot}, or any later one.`;
 }
 
-/** @param {History} history */
-function historyTable({ runs, gaps }) {
+/** @param {History} history @param {string | false} rerunnable The job's name, if its slots can be rerun right now. */
+function historyTable({ runs, gaps }, rerunnable) {
   /** @type {(Run | Gap)[]} */
   const rows = [...runs.rows];
   for (const gap of [...gaps].reverse()) rows.splice(gap.newer_runs, 0, gap);
-  return table({ rows, total: rows.length, error: runs.error }, HISTORY_COLUMNS, "");
+  const columns = rerunnable ? { ...HISTORY_COLUMNS, Action: (/** @type {Run | Gap} */ row) => rerunButton(rerunnable, row) } : HISTORY_COLUMNS;
+  return table({ rows, total: rows.length, error: runs.error }, columns, "");
+}
+
+/** For a gap, this reruns its last slot. @param {string} name @param {Run | Gap} row */
+function rerunButton(name, row) {
+  if ("slot" in row && row.triggered && !row.rerun) return null;
+  return element("button", "Rerun…", { "data-action": "rerun", "data-name": name, "data-slot": "slot" in row ? row.slot : row.last });
+}
+
+/** @param {Run} run */
+function runSlot({ slot, triggered, rerun }) {
+  if (rerun) return [time(slot), " ", badge("rerun", "info")];
+  return triggered ? badge("triggered", "info") : time(slot);
 }
 
 /** @param {Gap} gap */
@@ -98,9 +112,10 @@ function origin({ source }) {
 }
 
 /** @param {Job} job */
-function nextSlot({ next_slot, paused, overdue, late, read_at }) {
+function nextSlot({ next_slot, spread_ms, paused, overdue, late, read_at }) {
   if (!next_slot || paused) return null;
-  return [relative(next_slot, read_at), " ", late && badge("late", overdue ? "bad" : "warn")];
+  const start = new Date(Date.parse(next_slot) + spread_ms).toISOString();
+  return [relative(start, read_at), " ", late && badge("late", overdue ? "bad" : "warn")];
 }
 
 /**
@@ -112,7 +127,7 @@ function describeSlot(slot, { last_run: run, read_at }) {
   if (!slot) return "That is the latest scheduled time, however old it is, and even if it has succeeded.";
   const age = duration(Math.max(0, Date.parse(read_at) - Date.parse(slot)));
   const result = run?.result === "succeeded" ? "has already succeeded" : "has failed";
-  const other = run?.triggered && run.slot > slot ? "may have already run" : "has never run";
+  const other = run?.triggered && run.started > slot ? "may have already run" : "has never run";
   return `That is the slot at ${localTime(slot)} (${age} ago), which ${run?.slot === slot ? result : other}.`;
 }
 
@@ -149,11 +164,13 @@ function state(job) {
     element("div.badges", [
       job.paused && badge("paused", "warn"),
       job.overdue && badge(job.blocked ? "blocked" : "overdue", "warn"),
+      job.waiting_for && badge("waiting", "info"),
       job.slow && badge("slow", "warn"),
       job.keeps_missing_slots && badge("missing slots", "warn"),
       job.conflicting_apps.length + job.duplicates.length > 0 && badge("name conflict", "warn"),
       badge(result, job.unreadable ? "bad" : isPast ? "muted" : undefined),
     ]),
+    job.waiting_for && element("div.info", ["waiting for ", link(job.waiting_for)]),
     job.slow && element("div.warn", `over its limit of ${duration(job.last_run?.warn_after_ms ?? 0)}`),
     job.last_run?.stop_requested_by && element("div.warn", `stop requested by ${job.last_run.stop_requested_by}`),
     job.conflicting_apps.length > 0 && element("div.warn", `scheduled by both ${job.conflicting_apps.join(" and ")}`),
@@ -182,7 +199,7 @@ function lastRun(run, now) {
     relative(run.started, now),
     ` on ${run.host}`,
     run.duration_ms !== null && `, took ${duration(run.duration_ms)}`,
-    run.triggered ? ", triggered" : run.attempts > 1 && `, attempt ${run.attempt} of ${Math.max(run.attempt, run.attempts)}`,
+    run.triggered ? (run.rerun ? ", rerun" : ", triggered") : run.attempts > 1 && `, attempt ${run.attempt} of ${Math.max(run.attempt, run.attempts)}`,
   ];
 }
 

@@ -76,6 +76,10 @@ export interface Job {
   last_run: Run | null;
   last_success: string | null;
   next_slot: string | null;
+  /** How long after its time the next slot starts. */
+  spread_ms: number;
+  /** The job that the latest slot is waiting for. */
+  waiting_for: string | null;
   /** When the next attempt at the latest slot is due. */
   next_attempt: string | null;
   failed: boolean;
@@ -178,6 +182,8 @@ export interface Gap {
 export interface Run {
   slot: string;
   triggered: boolean;
+  /** Whether the triggered run repeats `slot`. */
+  rerun: boolean;
   attempt: number;
   attempts: number;
   host: string;

@@ -9,17 +9,19 @@
 
 #![allow(clippy::disallowed_methods, reason = "an example uses tokio's time and tasks")]
 
+mod downgrade;
 mod failover_drill;
 mod migration;
 mod order;
-mod rate_limit;
 mod resource;
+mod shards;
 mod throttle;
 #[cfg(feature = "redis")]
 mod transfer;
 mod workers;
 
-const NAMES: [&str; 7] = ["order", "workers", "throttle", "rate-limit", "migration", "failover-drill", "transfer"];
+const NAMES: [&str; 8] =
+    ["order", "workers", "throttle", "downgrade", "shards", "migration", "failover-drill", "transfer"];
 
 #[tokio::main]
 async fn main() -> tenure::Result<()> {
@@ -43,8 +45,11 @@ async fn main() -> tenure::Result<()> {
     if is("throttle") {
         throttle::show(&store).await?;
     }
-    if is("rate-limit") {
-        rate_limit::show(&store).await?;
+    if is("downgrade") {
+        downgrade::show(&store).await?;
+    }
+    if is("shards") {
+        shards::show(&store).await?;
     }
     if is("migration") {
         migration::show(&store).await?;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::acquire::request::Request;
+use crate::acquire::request::{Request, WaiterKind};
 use crate::base::env::{Moment, Trace};
 use crate::base::error::Error;
 use crate::hold::hold::Hold;
@@ -43,7 +43,7 @@ impl<'a> Report<'a> {
 
     /// Counts the task as waiting, even if it's only waiting for the store to recover.
     pub(crate) fn count_as_waiting(&mut self) {
-        if !self.is_waiting {
+        if !self.is_waiting && self.request.waiter != WaiterKind::RateLimit {
             self.is_waiting = true;
             self.add_to_waiting_gauge(1);
         }
@@ -72,7 +72,13 @@ impl<'a> Report<'a> {
     }
 
     pub(crate) fn event(&self, event: EventKind) {
-        self.store.telemetry.report(self.request.key(), self.request.terms.permits, &self.span.span, event);
+        let key = self.request.key();
+        let permits = self.request.terms.permits;
+        if self.request.waiter == WaiterKind::RateLimit {
+            self.store.telemetry.count_rate_limited_call(key, permits, &event);
+        } else {
+            self.store.telemetry.report(key, permits, &self.span.span, event);
+        }
     }
 
     fn end(&mut self, event: EventKind) {

@@ -5,16 +5,20 @@ use std::time::Duration;
 use super::alerts::Alerts;
 use super::alerts::changes::Changes;
 use super::delay::Delay;
-use super::rules::Rules;
-use super::stored::companion::is_companion;
+use super::rules::{Rules, Spread};
+use super::stored::companion::{hash, is_companion};
 use super::stored::notes::{check_has_notes, notes_of};
 use super::stored::run_record::MAX_ATTEMPTS;
 use super::stored::state::State;
 use super::time::schedule::Schedule;
+use crate::base::duration;
 use crate::base::env::Env;
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
+
+/// The maximum number of a job's predecessors, each of which costs a read before every slot.
+const MAX_PREDECESSORS: usize = 256;
 
 /// A job with valid options.
 #[derive(Debug)]
@@ -22,6 +26,8 @@ pub struct Plan {
     pub(super) client: Client,
     pub(super) key: Key,
     pub(super) rules: Rules,
+    /// The jobs that have to succeed first.
+    pub(super) after: Vec<Key>,
     pub(super) keeps_logs: bool,
     /// Another job, whose pause also applies to this one.
     pub(super) paused_with: Option<Key>,
@@ -53,8 +59,8 @@ impl Plan {
         check_has_notes(client)?;
 
         let alerts = Alerts::new(client.clone(), key.clone(), attempts);
-        let rules = Rules { schedule, attempts, late, delay: Delay::default() };
-        Ok(Self { client: client.clone(), key, rules, keeps_logs: false, paused_with: None, alerts })
+        let rules = Rules { schedule, attempts, late, delay: Delay::default(), spread: Spread::default() };
+        Ok(Self { client: client.clone(), key, rules, after: Vec::new(), keeps_logs: false, paused_with: None, alerts })
     }
 
     /// Fails if the store will refuse the job's lock, so that the error surfaces at startup rather than at the first
@@ -65,6 +71,48 @@ impl Plan {
             Err(error) if error.is_transient() => Ok(()),
             checked => checked,
         }
+    }
+
+    /// Sets the `after` option.
+    ///
+    /// # Errors
+    ///
+    /// If a name is invalid or the job's own, or there are too many.
+    pub fn after(mut self, names: &[String]) -> Result<Self> {
+        let key = &self.key;
+        if names.len() > MAX_PREDECESSORS {
+            let advice = "Let a job in between follow some of them";
+            return Err(invalid(format!("the job {key:?} runs after more than {MAX_PREDECESSORS} jobs. {advice}")));
+        }
+        for name in names {
+            let predecessor = Key::new(name.as_str())
+                .map_err(|error| invalid(format!("the job {key:?} runs after a job with an invalid name: {error}")))?;
+            if predecessor == *key {
+                return Err(invalid(format!("the job {key:?} cannot run after itself: name another job")));
+            }
+            if !self.after.contains(&predecessor) {
+                self.after.push(predecessor);
+            }
+        }
+        Ok(self)
+    }
+
+    /// Sets the `spread` option.
+    ///
+    /// # Errors
+    ///
+    /// If it could make a slot too late.
+    pub fn with_spread(mut self, limit: Option<Duration>) -> Result<Self> {
+        let Some(limit) = limit else { return Ok(self) };
+        if let Some(late) = self.rules.late.filter(|late| limit >= *late) {
+            return Err(invalid(format!(
+                "a `spread` of {} could delay a run beyond its `late` of {}: use a shorter spread",
+                duration::text(limit),
+                duration::text(late)
+            )));
+        }
+        self.rules.spread = Spread { limit, hash: hash(&self.key) };
+        Ok(self)
     }
 
     /// Sets the `attempt_delay` option.

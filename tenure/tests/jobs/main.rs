@@ -6,6 +6,8 @@ mod accounting;
 mod bulk;
 #[cfg(feature = "calendar")]
 mod calendar;
+#[cfg(feature = "calendar")]
+mod catch_up;
 mod closures;
 #[path = "../common/daemon.rs"]
 mod daemon;
@@ -32,6 +34,7 @@ mod on_change;
 mod operator;
 mod other_apps;
 mod pages;
+mod pipelines;
 mod random_alerts;
 mod random_daemons;
 mod random_operator;

@@ -16,6 +16,7 @@ mod log;
 mod many_names;
 mod outages;
 mod properties;
+mod rate_limits;
 
 use std::time::Duration;
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 
 use crate::checks::{
-    answers, closing, exit, holds, job_bulk, job_changes, job_control, job_incidents, job_restore, jobs, leaders,
-    leases, load, locks, machines, maintenance, outages, owners,
+    answers, closing, exit, holds, job_bulk, job_changes, job_control, job_incidents, job_pipelines, job_restore, jobs,
+    leaders, leases, load, locks, machines, maintenance, outages, owners,
 };
 use crate::checks::{
-    program, rights, routines, running, semaphores, servers, sharing, slowness, transactions, waiting,
+    program, rate_limits, rights, routines, running, semaphores, servers, sharing, slowness, transactions, waiting,
 };
 use crate::deployment::Kind::{self, Etcd, Memory, Postgres, PostgresQuorum, RedisQuorum, Ring, Sqlite};
 use crate::deployment::Kind::{Cluster, Kubernetes, Redis, Sentinel};
@@ -349,6 +349,8 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "A resizable semaphore accepts callers with different limits, and grants permits until their fractions fill it.", except RESIZABLE_NEEDS_ALL;
             semaphores::a_rolling_change_of_the_limit_fails_no_call (weight 4):
                 "Under load, changing a resizable semaphore's limit from 2 to 5 and back fails no call, and never admits more than 5 holders.", except RESIZABLE_NEEDS_ALL;
+            rate_limits::a_rate_limit_admits_no_more_than_its_limit_in_a_window:
+                "A rate limit refuses a call that doesn't fit and says when to retry. A waiting call is admitted once the window has passed.", except RESIZABLE_NEEDS_ALL;
             [Once] semaphores::a_quorum_says_that_a_resizable_semaphore_needs_every_node:
                 "While one of a quorum's nodes is down, a request for a resizable semaphore fails with an error that says why.", except NO_QUORUM;
             [Long] semaphores::a_used_up_semaphore_is_busy_with_as_many_holders_as_the_store_allows (weight 16):
@@ -473,6 +475,10 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "If a failing job is forgotten, or a daemon dies while it has an incident open, one daemon of the application resolves it.", except RING_SPREADS_JOBS, except FORGETTING_NEEDS_ALL;
             job_incidents::a_line_with_two_names_is_a_conflict:
                 "If one crontab line runs under two names, both jobs keep running, and are reported as a conflict.", except RING_LISTS_ALL;
+            job_pipelines::a_job_only_starts_after_its_predecessor_has_succeeded:
+                "A job with `after` shows what it's waiting for, and only starts once that job has succeeded for its slot.", except RING_SPREADS_JOBS;
+            job_pipelines::a_rerun_gets_its_slot_and_leaves_a_later_failure_standing:
+                "A rerun gets the past slot that was asked for, and its success doesn't hide the failure of a later slot.", except RING_SPREADS_JOBS;
             job_changes::a_failing_job_is_reported_once_and_so_is_its_recovery:
                 "Across all machines, `on_change` is called once when a slot has failed for good, and once after the next success.", except RING_SPREADS_JOBS;
             job_changes::a_recovery_never_overtakes_the_report_of_the_failure:

@@ -7,16 +7,18 @@ use std::time::Duration;
 
 use testkit::Redis;
 
+#[path = "../../examples/recipes/downgrade.rs"]
+mod downgrade;
 #[path = "../../examples/recipes/failover_drill.rs"]
 mod failover_drill;
 #[path = "../../examples/recipes/migration.rs"]
 mod migration;
 #[path = "../../examples/recipes/order.rs"]
 mod order;
-#[path = "../../examples/recipes/rate_limit.rs"]
-mod rate_limit;
 #[path = "../../examples/recipes/resource.rs"]
 mod resource;
+#[path = "../../examples/recipes/shards.rs"]
+mod shards;
 #[path = "../../examples/recipes/throttle.rs"]
 mod throttle;
 #[path = "../../examples/recipes/transfer.rs"]
@@ -37,7 +39,8 @@ macro_rules! recipe {
 recipe!(what_happens_to_one_order_happens_one_after_the_other, order);
 recipe!(no_more_workers_than_there_are_slots, workers);
 recipe!(a_reminder_is_sent_once_in_each_period, throttle);
-recipe!(no_window_has_more_calls_than_the_rate_limit, rate_limit);
+recipe!(no_writer_gets_in_during_a_downgrade, downgrade);
+recipe!(shards_stay_evenly_spread, shards);
 recipe!(a_migration_is_applied_once_and_not_under_those_that_serve, migration);
 
 #[tokio::test]

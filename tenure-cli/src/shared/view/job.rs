@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use jiff::Timestamp;
 use serde::Serialize;
 use tenure::Fence;
 use tenure::internals::job::{Log, Schedule};
@@ -21,6 +22,8 @@ pub(crate) struct JobJson {
     last_run: Option<RunJson>,
     last_success: Option<String>,
     next_slot: Option<String>,
+    spread_ms: u64,
+    waiting_for: Option<String>,
     next_attempt: Option<String>,
     failed: bool,
     previous_failure: Option<String>,
@@ -60,6 +63,7 @@ pub(crate) struct RunJson {
     /// The error, or the reason why the run counts as interrupted.
     cause: Option<String>,
     triggered: bool,
+    rerun: bool,
     warn_after_ms: Option<u64>,
     stop_requested_by: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -114,6 +118,8 @@ impl From<&JobInfo> for JobJson {
             last_run: job.last_run.as_ref().map(RunJson::from),
             last_success: job.last_success.map(timestamp),
             next_slot: job.next_slot.map(timestamp),
+            spread_ms: ms(job.spread),
+            waiting_for: job.waiting_for.clone(),
             next_attempt: job.next_attempt.map(timestamp),
             failed: job.has_failed(),
             previous_failure: job.previous_failure.clone(),
@@ -148,6 +154,7 @@ impl From<&RunInfo> for RunJson {
             error: run.error.clone(),
             cause: run.cause().map(str::to_owned),
             triggered: run.triggered,
+            rerun: run.rerun,
             warn_after_ms: run.warn_after.map(ms),
             stop_requested_by: run.stop_requested_by.clone(),
             output: run.output.clone(),
@@ -216,7 +223,14 @@ pub(crate) fn gap_result(gap: &Gap) -> &'static str {
 
 /// The gap's position among `runs`, which are sorted newest first.
 pub(crate) fn newer_runs(gap: &Gap, runs: &[RunInfo]) -> usize {
-    runs.iter().take_while(|run| run.slot >= gap.last).count()
+    let time_of = |run: &RunInfo| if run.rerun { run.started } else { run.slot };
+    runs.iter().take_while(|run| time_of(run) >= gap.last).count()
+}
+
+/// Parses a slot as the history prints it.
+pub(crate) fn parse_slot(text: &str) -> Result<SystemTime, String> {
+    let advice = "Write it as in `tenure jobs history`, such as 2026-03-29T00:30:00Z, or with an offset such as +01:00";
+    text.trim().parse::<Timestamp>().map(SystemTime::from).map_err(|_| format!("this is not an exact time. {advice}"))
 }
 
 /// The first slot that an overdue job hasn't started.
@@ -246,7 +260,7 @@ pub(crate) fn what_follows(job: &JobInfo, ended: Option<Fence>) -> Option<String
         return Some(format!("Attempt {} of {} is due in {}", run.attempt + 1, run.attempts, duration::text(wait)));
     }
 
-    let next = if job.next_slot.is_some_and(|slot| slot <= job.read_at) {
+    let next = if job.next_slot.is_some_and(|slot| slot + job.spread <= job.read_at) && job.waiting_for.is_none() {
         "The next slot is already due, and may start".to_owned()
     } else if has_attempts_left(job, run) {
         format!("Attempt {} of {} may start", run.attempt + 1, run.attempts)

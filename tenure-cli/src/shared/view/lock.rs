@@ -6,7 +6,7 @@ use serde::Serialize;
 use tenure::record::Permits;
 use tenure::{Client, Fence, Holder, LockInfo};
 
-use crate::shared::clock::timestamp;
+use crate::shared::clock::{ms, timestamp};
 use crate::shared::duration;
 use crate::shared::identity::{ACQUIRE, Program};
 use crate::shared::output::{BOLD, RED, count, fields, paint, printable, table, truncate_if_long};
@@ -19,6 +19,8 @@ pub(crate) struct LockJson<'a> {
     /// `null`: not a semaphore, or a resizable one.
     limit: Option<u32>,
     resizable: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rate: Option<RateJson>,
     /// `null`: not a semaphore.
     percent_in_use: Option<f64>,
     fence: u64,
@@ -31,6 +33,12 @@ pub(crate) struct LockJson<'a> {
     unreadable: Option<&'a str>,
     #[serde(flatten)]
     store: StoreName,
+}
+
+#[derive(Serialize)]
+struct RateJson {
+    limit: u32,
+    window_ms: u64,
 }
 
 /// A holder or a waiter.
@@ -64,6 +72,7 @@ impl<'a> LockJson<'a> {
             kind: kind(info),
             limit: info.limit,
             resizable: info.resizable,
+            rate: info.rate.map(|rate| RateJson { limit: rate.limit, window_ms: ms(rate.window) }),
             percent_in_use: info.percent_in_use(),
             fence: info.fence.get(),
             holders: info.holders.iter().map(HolderJson::from).collect(),
@@ -144,6 +153,9 @@ fn kind(info: &LockInfo) -> &'static str {
     if info.unreadable.is_some() {
         return "unreadable";
     }
+    if info.rate.is_some() {
+        return "rate-limit";
+    }
     // The CLI's option for a semaphore is `--slots`.
     if info.limit.is_some() || info.resizable {
         return "slots";
@@ -160,6 +172,10 @@ fn kind(info: &LockInfo) -> &'static str {
 pub(crate) fn kind_text(info: &LockInfo, word_for_permits: &str) -> String {
     if tenure::leader::Leader::of(info).is_some() {
         return "leader".to_owned();
+    }
+    if let Some(rate) = info.rate {
+        let percent = info.percent_in_use().unwrap_or_default();
+        return format!("rate limit, {percent}% of {} per {}", rate.limit, duration::text(rate.window));
     }
     if info.resizable
         && let Some(percent) = info.percent_in_use()

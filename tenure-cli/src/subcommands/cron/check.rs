@@ -1,5 +1,7 @@
 //! `tenure cron --check`: validates the crontab's store, and prints each job's name, next run times and command.
 
+use std::collections::HashMap;
+
 use jiff::Timestamp;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use serde_json::json;
@@ -8,7 +10,7 @@ use super::crontab::{Crontab, Job, StoreVariable};
 use super::{Cron, reload};
 use crate::shared::clock;
 use crate::shared::exit::{Failure, Result};
-use crate::shared::output::{Output, table};
+use crate::shared::output::{Output, printable, table};
 use crate::shared::store::StoreChoice;
 
 /// How many upcoming run times to show for each job.
@@ -59,6 +61,8 @@ pub(super) fn print(crontab: &Crontab, tags: &[String], out: Output) -> Result<(
     let has_shell_column = jobs.iter().any(|job| runs_under(job).is_some());
     let mut rows = Vec::new();
     let mut json_rows = Vec::new();
+    let mut pairings = String::new();
+    let by_name: HashMap<&str, &Job> = jobs.iter().map(|job| (job.name.as_str(), job)).collect();
     for job in jobs {
         let schedule = job.schedule.to_string();
         let times = next_times(job)?;
@@ -76,6 +80,17 @@ pub(super) fn print(crontab: &Crontab, tags: &[String], out: Output) -> Result<(
         row.push(job.written_command.clone());
         rows.push(row);
 
+        let mut after = Vec::new();
+        for name in job.predecessors() {
+            let predecessor = by_name.get(name.as_str());
+            let slot = predecessor.map(|predecessor| paired_slot(predecessor, times[0])).transpose()?;
+            let theirs =
+                slot.map_or("(not in this file)".to_owned(), |slot| format!("of {}", in_zone(&[slot], &job.zone)));
+            let ours = in_zone(&times[..1], &job.zone);
+            pairings += &(printable(&format!("{} of {ours} runs after {name} {theirs}", job.name)) + "\n");
+            after.push(json!({ "name": name, "next_slot": slot.map(|slot| format!("{slot:.3}")) }));
+        }
+
         let utc_times: Vec<String> = times.iter().map(|time| format!("{time:.3}")).collect();
         json_rows.push(json!({
             "file": job.file,
@@ -83,6 +98,7 @@ pub(super) fn print(crontab: &Crontab, tags: &[String], out: Output) -> Result<(
             "name": job.name,
             "schedule": schedule,
             "next_slots": utc_times,
+            "after": after,
             "runs_here": runs_here,
             "on": placement.on,
             "each_host": placement.is_each_host,
@@ -100,7 +116,17 @@ pub(super) fn print(crontab: &Crontab, tags: &[String], out: Output) -> Result<(
         header.push("RUNS UNDER");
     }
     header.push("COMMAND");
-    out.print_json_or_text(&json_rows, &table(&header, &rows))
+    let mut text = table(&header, &rows);
+    if !pairings.is_empty() {
+        text += &format!("\n{pairings}");
+    }
+    out.print_json_or_text(&json_rows, &text)
+}
+
+/// The slot of the `predecessor` that a job's `slot` waits for.
+fn paired_slot(predecessor: &Job, slot: Timestamp) -> Result<Timestamp> {
+    let (latest, _next) = predecessor.schedule.around(slot.as_microsecond() as u64)?;
+    Ok(Timestamp::from_microsecond(latest as i64).unwrap_or(Timestamp::MAX))
 }
 
 /// Such as `bash` or `sh -o pipefail`. `None` if the line's shell runs it as written.

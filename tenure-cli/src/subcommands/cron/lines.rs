@@ -116,6 +116,7 @@ impl Lines {
         job.options = self.daemon_options.clone();
         job.options.attempts = line.options.attempts;
         job.options.late = line.options.late;
+        job.options.spread = line.options.spread;
         Rc::new(job)
     }
 

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure::internals::job::{Order, Plan, follow, merge_job};
+use tenure::internals::job::{CatchUp, Order, Place, Plan, follow, merge_job};
 use tenure::{Client, ErrorKind};
 use tokio::sync::{Mutex, watch};
 
@@ -33,15 +33,25 @@ pub(super) struct Runner<'a> {
     pub(super) outage: Outage<'a>,
     /// Lookouts read the store one at a time, because a burst of reads would open more connections.
     pub(super) lookout_turn: Mutex<()>,
+    catch_up: CatchUp,
 }
 
 impl<'a> Runner<'a> {
     pub(super) fn new(client: Client, log: &'a Log, alerts: &'a Alerts<'a>, runs: Runs<'a>) -> Self {
-        Self { client, log, alerts, runs, outage: Outage::new(log), lookout_turn: Mutex::new(()) }
+        Self {
+            client,
+            log,
+            alerts,
+            runs,
+            outage: Outage::new(log),
+            lookout_turn: Mutex::new(()),
+            catch_up: CatchUp::default(),
+        }
     }
 
     /// Runs one job until its line is removed and its last run has ended.
     pub(super) async fn run_job(&self, name: &str, mut latest_line: watch::Receiver<LatestLine>) {
+        let place = self.catch_up.join(name);
         // A reload may bring the line back during the last run.
         while latest_line.borrow().is_some() {
             let (orders, receiver) = watch::channel(None);
@@ -56,14 +66,18 @@ impl<'a> Runner<'a> {
                 current: RefCell::new(None),
             };
             // A daemon's schedule never fails.
-            let ((), _) =
-                tokio::join!(biased; self.give_orders(&mut latest_line, &launcher), follow(receiver, &launcher));
+            let ((), _) = tokio::join!(biased; self.give_orders(&mut latest_line, &launcher, &place), follow(receiver, &launcher));
             self.alerts.withdraw_job(name);
         }
     }
 
     /// Passes each version of the line on, until it's removed.
-    async fn give_orders(&self, latest_line: &mut watch::Receiver<LatestLine>, launcher: &JobLauncher<'_>) {
+    async fn give_orders(
+        &self,
+        latest_line: &mut watch::Receiver<LatestLine>,
+        launcher: &JobLauncher<'_>,
+        place: &Arc<Place>,
+    ) {
         // The last error logged, so that we don't repeat it every minute.
         let mut reported_error = None;
         while let Some(job) = { latest_line.borrow_and_update().clone() } {
@@ -95,7 +109,7 @@ impl<'a> Runner<'a> {
             launcher.current.replace(Some(Current { plan: plan.clone(), zone, line }));
             while let Some(job) = { timing.job_if_unchanged(&latest_line.borrow_and_update()) } {
                 let order = Order::new(plan.clone()).with_source(&job.file, job.line as u32, &job.label, job.line_hash);
-                launcher.obey(job, order);
+                launcher.obey(job, order.with_place(place.clone()));
                 let _ = latest_line.changed().await;
             }
             launcher.suspend();
@@ -158,6 +172,8 @@ struct Timing {
     attempts: u32,
     attempt_delay: Option<Duration>,
     late: Option<Duration>,
+    after: Vec<String>,
+    spread: Option<Duration>,
     warn_after: Option<Duration>,
     has_hook: bool,
     has_change_hook: bool,
@@ -172,6 +188,8 @@ impl Timing {
             attempts: job.options.attempts,
             attempt_delay: job.options.attempt_delay,
             late: job.options.late,
+            after: job.predecessors(),
+            spread: job.options.spread,
             warn_after: job.options.warn_after,
             has_hook: job.options.on_failure.is_some(),
             has_change_hook: job.options.on_change.is_some(),

@@ -105,7 +105,13 @@ fn failure_text(run: &RunInfo) -> String {
 }
 
 fn slot_text(run: &RunInfo) -> String {
-    if run.triggered { "triggered".to_owned() } else { exact_time(run.slot) }
+    if run.rerun {
+        format!("{} (rerun)", exact_time(run.slot))
+    } else if run.triggered {
+        "triggered".to_owned()
+    } else {
+        exact_time(run.slot)
+    }
 }
 
 /// Uses the same format as `TENURE_SLOT`.

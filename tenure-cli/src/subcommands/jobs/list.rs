@@ -78,6 +78,7 @@ fn trouble(job: &JobInfo) -> String {
     if let Some(slot) = overdue_since(job) {
         parts.push(format!("overdue: its slot was {}", relative_time(job, slot)));
     }
+    parts.extend(waiting_text(job));
     parts.extend(misses_text(job));
     parts.extend(conflict_text(job));
     // A run in progress may be why the job is overdue, so show it too.
@@ -137,12 +138,16 @@ fn next_slot_cell(job: &JobInfo, slot: SystemTime) -> String {
     } else if job.overdue {
         format!("{}, OVERDUE", relative_time(job, slot))
     } else {
-        relative_time(job, slot)
+        relative_time(job, slot + job.spread)
     }
 }
 
+fn waiting_text(job: &JobInfo) -> Option<String> {
+    job.waiting_for.as_ref().map(|other| format!("waiting for {other}"))
+}
+
 fn result_cell(job: &JobInfo) -> Option<String> {
-    let mut remarks = Vec::new();
+    let mut remarks = Vec::from_iter(waiting_text(job));
     if job.blocked {
         remarks.push(BLOCKED.to_owned());
     } else if let Some(run) = &job.last_run {
@@ -171,7 +176,9 @@ fn relative_time(job: &JobInfo, time: SystemTime) -> String {
 
 /// For example, `failed (attempt 2 of 3): exit code 1` or `running, after a failure: exit code 1`.
 fn outcome_text(job: &JobInfo, run: &RunInfo) -> String {
-    let attempt = if run.triggered {
+    let attempt = if run.rerun {
+        format!(" (rerun of the slot {})", relative_time(job, run.slot))
+    } else if run.triggered {
         " (triggered)".to_owned()
     } else if run.attempts > 1 {
         format!(" (attempt {} of {})", run.attempt, run.attempts)
@@ -181,7 +188,6 @@ fn outcome_text(job: &JobInfo, run: &RunInfo) -> String {
     let cause = if let Some(cause) = run.cause() {
         format!(": {cause}")
     } else if let Some(cause) = &job.previous_failure {
-        // `previous_failure` is only set while an attempt is running.
         format!(", after a failure: {cause}")
     } else {
         String::new()

@@ -1,6 +1,6 @@
 //! `tenure jobs trigger`.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use serde_json::json;
@@ -13,7 +13,7 @@ use super::change::{explain_error, report};
 use super::logs::{follow_output, read_run_again};
 use crate::shared::exit::{End, Failure, LOST, Result};
 use crate::shared::output::Output;
-use crate::shared::view::job::RunJson;
+use crate::shared::view::job::{RunJson, parse_slot};
 use crate::shared::{clock, duration};
 
 const POLL: Duration = Duration::from_millis(500);
@@ -34,6 +34,11 @@ pub(super) struct Trigger {
     /// The job's name
     name: String,
 
+    /// Rerun this past slot, with its TENURE_SLOT. Unless it is the latest slot, a success does not resolve the job's
+    /// page
+    #[arg(long, value_name = "TIME", value_parser = parse_slot)]
+    slot: Option<SystemTime>,
+
     /// Wait until the run ends, print its output if the job has --keep-output=all, and exit with its result. Ctrl-C
     /// only stops waiting
     #[arg(short, long)]
@@ -43,7 +48,7 @@ pub(super) struct Trigger {
 pub(super) async fn trigger(client: &Client, options: &Trigger, out: Output) -> Result<u8> {
     let name = options.name.as_str();
     if !options.wait {
-        let run = start(client, name).await?;
+        let run = start(client, name, options.slot).await?;
         let text = format!("{name} has started on {}. `tenure jobs history` shows its result", run.host);
         report(&json!({ "name": name, "run": RunJson::from(&run) }), &text, out)?;
         return Ok(0);
@@ -52,7 +57,7 @@ pub(super) async fn trigger(client: &Client, options: &Trigger, out: Output) -> 
     let mut ctrl_c =
         signal(SignalKind::interrupt()).map_err(|error| Failure::system("cannot listen for signals", error))?;
     let run = tokio::select! {
-        run = start(client, name) => run?,
+        run = start(client, name, options.slot) => run?,
         _ = ctrl_c.recv() => return Ok(detach(name, "The run may still start", out)),
     };
 
@@ -72,8 +77,13 @@ pub(super) async fn trigger(client: &Client, options: &Trigger, out: Output) -> 
     })
 }
 
-async fn start(client: &Client, name: &str) -> Result<RunInfo> {
-    match client.job(name).trigger().await {
+async fn start(client: &Client, name: &str, slot: Option<SystemTime>) -> Result<RunInfo> {
+    let job = client.job(name);
+    let started = match slot {
+        Some(slot) => job.rerun(slot).await,
+        None => job.trigger().await,
+    };
+    match started {
         Ok(run) => Ok(run),
         Err(error) => Err(explain_error(client, name, error).await),
     }

@@ -1,6 +1,6 @@
 //! The changes that the dashboard can make. The caller has checked the request's origin, token, method and permission.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use hyper::StatusCode;
 use serde_json::json;
@@ -23,6 +23,7 @@ pub(super) const HOLDER_IS_GONE_MESSAGE: &str = "Nothing was broken: this holder
 pub(super) enum Change {
     Break(Holder),
     Trigger,
+    Rerun(SystemTime),
     /// `shown_fence` identifies the last run the user saw, so a second click can't allow a second attempt.
     Retry {
         shown_fence: Option<Fence>,
@@ -76,7 +77,7 @@ impl Change {
         match error.kind() {
             ErrorKind::Invalid => (StatusCode::BAD_REQUEST, format!("Nothing was changed: {error}")),
             // The store is up, but no machine picked up the triggered run in time.
-            ErrorKind::Timeout if matches!(self, Self::Trigger) => {
+            ErrorKind::Timeout if matches!(self, Self::Trigger | Self::Rerun(_)) => {
                 (StatusCode::CONFLICT, format!("The job has not started: {error}"))
             }
             ErrorKind::Timeout if matches!(self, Self::Stop { .. }) => {
@@ -107,6 +108,10 @@ impl Change {
                 let run = client.job(name).trigger().await?;
                 Ok(Applied::Done(format!("“{name}” has started on {}.", run.host)))
             }
+            Self::Rerun(slot) => {
+                let run = client.job(name).rerun(*slot).await?;
+                Ok(Applied::Done(format!("The rerun of “{name}” has started on {}.", run.host)))
+            }
             Self::Retry { shown_fence } => retry(&client.job(name), name, *shown_fence).await,
             Self::Stop { shown_fence, can_break } => {
                 stop(with_our_purpose(client)?, name, *shown_fence, *can_break, stops).await
@@ -123,6 +128,10 @@ impl Change {
                 format!("broke {name}, held by {}", describe_holder(holder)),
             ),
             Self::Trigger => (json!({ "event": "triggered" }), format!("triggered {name}")),
+            Self::Rerun(slot) => {
+                let slot = clock::timestamp(*slot);
+                (json!({ "event": "triggered", "slot": slot }), format!("triggered {name} for the slot {slot}"))
+            }
             Self::Retry { .. } => (json!({ "event": "retry-allowed" }), format!("allowed a retry of {name}")),
             Self::Stop { .. } => (json!({ "event": "stop-requested" }), format!("requested a stop of {name}")),
             Self::Pause { reason, .. } => {

@@ -17,6 +17,7 @@ use super::stops::Stops;
 use super::view::{self, Filter, MAX_ROWS};
 use crate::shared::http::{Request, Response, message, respond, wrong_method};
 use crate::shared::output::Output;
+use crate::shared::view::job::parse_slot;
 use crate::shared::{clock, duration};
 
 /// How long a request waits for the first read after startup or an idle period.
@@ -202,7 +203,10 @@ impl Routes<'_> {
         }
 
         let change = match path {
-            "/api/trigger" => Change::Trigger,
+            "/api/trigger" => match parameter(request, "slot").as_str() {
+                "" => Change::Trigger,
+                slot => Change::Rerun(parse_slot(slot).map_err(|_| INVALID_SLOT)?),
+            },
             "/api/retry" => Change::Retry { shown_fence: fence(request, "after")? },
             "/api/stop" => Change::Stop {
                 shown_fence: fence(request, "fence")?.ok_or(INVALID_FENCE)?,
@@ -232,6 +236,7 @@ impl Routes<'_> {
     }
 }
 
+const INVALID_SLOT: Refusal = Refusal::new(StatusCode::BAD_REQUEST, "Nothing was changed: the slot is invalid.");
 const INVALID_FENCE: Refusal = Refusal::new(StatusCode::BAD_REQUEST, "Nothing was changed: the fence is invalid.");
 
 fn fence(request: &Request, parameter_name: &str) -> Result<Option<Fence>, Refusal> {

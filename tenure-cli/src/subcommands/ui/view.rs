@@ -149,7 +149,7 @@ fn job_words<'a>(job: &'a JobInfo, runs: &'a Runs) -> Vec<&'a str> {
     }
     if let Some(run) = &job.last_run {
         words.push(run.host.as_str());
-        words.extend(run.triggered.then_some("triggered"));
+        words.extend(run.triggered.then_some(if run.rerun { "rerun" } else { "triggered" }));
         if let Some(requester) = &run.stop_requested_by {
             words.extend(["stop requested by", requester]);
         }
@@ -167,6 +167,7 @@ fn state_words(job: &JobInfo) -> Vec<&'static str> {
         ("failed", job.has_failed()),
         ("overdue", job.overdue),
         ("late", is_late(job)),
+        ("waiting", job.waiting_for.is_some()),
         ("blocked", job.blocked),
         ("slow", job.is_slow()),
         ("paused", job.paused.is_some()),
@@ -180,11 +181,11 @@ fn state_words(job: &JobInfo) -> Vec<&'static str> {
 }
 
 fn is_late(job: &JobInfo) -> bool {
-    if job.paused.is_some() {
+    if job.paused.is_some() || (job.waiting_for.is_some() && !job.overdue) {
         return false;
     }
     let Some(slot) = job.next_slot else { return false };
-    let is_long_due = job.read_at.duration_since(slot).is_ok_and(|delay| delay > LATE_AFTER);
+    let is_long_due = job.read_at.duration_since(slot + job.spread).is_ok_and(|delay| delay > LATE_AFTER);
     is_long_due || overdue_since(job).is_some()
 }
 

@@ -14,7 +14,7 @@ const SHELLS: [&str; 2] = ["dash", "bash"];
 
 /// The page's blocks of code in that language.
 fn blocks(language: &str) -> Vec<String> {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/pipelines.md")).unwrap();
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/ci-steps.md")).unwrap();
     page.split("```").filter_map(|part| part.strip_prefix(language)?.strip_prefix('\n')).map(str::to_owned).collect()
 }
 

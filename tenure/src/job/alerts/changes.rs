@@ -24,7 +24,6 @@ use crate::job::stored::info::{Observed, RunInfo, RunResult, observe_run};
 use crate::job::stored::notes::{MAX_ROUNDS, contended, raise_note};
 use crate::job::stored::outage::{BeforeAlert, LateResults, repeat_in_outage};
 use crate::job::stored::pages::Pages;
-use crate::job::stored::run_record::RunRecord;
 use crate::job::stored::state::State;
 use crate::job::time::clock::Clock;
 
@@ -184,7 +183,7 @@ impl Changes {
         let latest = job.state.run.as_ref();
         let is_first_since_success = job.state.previous_failure.is_none() && !status.is_open();
         let has_no_end = latest.is_none_or(|run| !run.has_ended());
-        if latest.is_some_and(RunRecord::has_succeeded) || (has_no_end && is_first_since_success) {
+        if latest.is_some_and(|run| job.state.counts_as_success(run)) || (has_no_end && is_first_since_success) {
             return Ok(Pages::default());
         }
         Pages::read(&self.client, &self.key, ReadFor::Decision).await

@@ -42,19 +42,21 @@ impl Condition {
     pub(super) fn of(key: &Key, rules: &Rules, job: Observed, gaps: Gaps, pages: &Pages, now: Micros) -> Self {
         let state = job.state.clone();
         let runs = runs_up_to(job.into_latest_run(), pages);
-        let success = runs.iter().position(|run| run.result == RunResult::Succeeded);
+        // See `State::counts_as_success`.
+        let is_earlier_slot = |run: &RunInfo| run.triggered && state.success < Some(micros(run.started));
+        let success = runs.iter().position(|run| run.result == RunResult::Succeeded && !is_earlier_slot(run));
         let since_success = &runs[..success.unwrap_or(runs.len())];
 
         // Only the latest attempt can be followed by another one at its slot, because any other run ends that slot.
         let latest_failure = since_success.first().filter(|run| run.cause().is_some());
         let deadline = latest_failure.map(|run| end_of_attempts(rules, run)).filter(|end| now < *end);
 
-        let mut last_attempts: Vec<&RunInfo> = since_success.iter().collect();
+        let mut last_attempts: Vec<&RunInfo> = since_success.iter().filter(|run| !run.triggered).collect();
         last_attempts.dedup_by_key(|run| run.slot);
         let failed = last_attempts
             .into_iter()
             .skip(usize::from(deadline.is_some()))
-            .filter(|run| !run.triggered && !state.stopped.contains(&run.fence.get()))
+            .filter(|run| !state.stopped.contains(&run.fence.get()))
             .find_map(|run| Alert::of_attempt(key, run));
 
         let missed = latest_miss(key, rules.attempts, &state, gaps, now);

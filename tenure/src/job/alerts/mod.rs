@@ -441,7 +441,7 @@ impl Alerts {
         let has_dropped_gaps = gaps_to_horizon != self.gaps.local_copy();
         let has_all_gaps = gaps_synced.is_ok() && !has_dropped_gaps;
 
-        let history = History::of(observed, gaps_to_horizon, pages, latest_failure);
+        let history = History::of(observed, gaps_to_horizon, pages.records().collect(), latest_failure);
         let mut alerts = self.alerts_of(&history, has_future_run, &stopped);
         let running = history.runs.first().filter(|run| run.result == RunResult::Running);
         if let Some(run) = running {

@@ -189,7 +189,8 @@ impl Machine {
 async fn create_job(client: &Client, key: &Key, schedule: &Schedule, now: Micros) -> Result<()> {
     let (slot, next) = schedule.around(now)?;
     let overdue = next + (next - slot).min(MAX_SKEW.as_micros() as Micros);
-    let timetable = Timetable { schedule: schedule.to_string(), start: Start::after(slot), next, overdue };
+    let timetable =
+        Timetable { schedule: schedule.to_string(), start: Start::after(slot), next, overdue, ..Timetable::default() };
     State { timetable, ..State::default() }.write_revision(client, key).await?;
     Ok(())
 }

@@ -18,6 +18,7 @@ use crate::job::stored::holder::SLOW_START;
 use crate::job::stored::outage::repeat_in_outage;
 use crate::job::stored::pages::Appender;
 use crate::job::stored::pause::Pause;
+use crate::job::stored::reruns;
 use crate::job::stored::run_record::{Kind, RunRecord};
 use crate::job::stored::state::{Start, State};
 use crate::record::Micros;
@@ -29,7 +30,8 @@ pub enum Beginning {
     Begun(Box<Attempt>),
     /// The slot shouldn't run.
     Skipped(Skipped),
-    /// The next attempt has to wait this long. Release the lock in the meantime.
+    /// The next attempt has to wait this long. Release the lock in the meantime. Zero means that a predecessor has to
+    /// succeed first, which [`Slot::wait_until_ready`] waits for.
     Delayed(Duration),
 }
 
@@ -92,8 +94,13 @@ async fn write_next_attempt(slot: &mut Slot, guard: &Guard) -> Result<Beginning>
         let next = match repeat_in_outage(client, retry_for, || slot.decide_and_record_gaps(&stored)).await? {
             Verdict::Start(next) => next,
             Verdict::Wait { time, .. } => return Ok(Beginning::Delayed(time)),
+            // The caller waits for the blocker without the lock.
+            Verdict::Behind(_) => return Ok(Beginning::Delayed(Duration::ZERO)),
             Verdict::Skip(skipped) => return Ok(Beginning::Skipped(skipped)),
         };
+        if let Some(past_slot) = next.rerun {
+            repeat_in_outage(client, retry_for, || reruns::add(client, key, guard.fence().get(), past_slot)).await?;
+        }
 
         // Our attempt overwrites the previous one in the state, so save the previous one to the history first.
         let mut history = Appender::default();
@@ -131,6 +138,7 @@ fn new_record(slot: &Slot, next: NextAttempt, guard: &Guard) -> RunRecord {
         started: slot.clock.now(),
         warn_after: alerts.warn_after.map(|limit| Micros::try_from(limit.as_micros()).unwrap_or(Micros::MAX)),
         app: alerts.app.clone(),
+        rerun: next.rerun,
         ..RunRecord::default()
     }
 }
@@ -145,14 +153,16 @@ fn state_with(slot: &Slot, run: &RunRecord, stored: &State) -> State {
     };
 
     let keeps_trigger = !run.answers_trigger() && stored.has_trigger_at(run.started);
+    let keeps_rerun = run.rerun.is_none() && stored.rerun_at(run.started).is_some();
     // We hold the lock, so an attempt that may still be working has lost it.
     let interrupted = stored.run.as_ref().filter(|previous| previous.may_still_work());
     State {
         timetable,
         run: Some(run.clone()),
         success: stored.success,
-        previous_failure: stored.run.as_ref().and_then(RunRecord::failure),
+        previous_failure: stored.run.as_ref().and_then(RunRecord::failure).or_else(|| stored.previous_failure.clone()),
         trigger: if keeps_trigger { stored.trigger } else { None },
+        rerun: if keeps_rerun { stored.rerun } else { None },
         stopped: stored.stopped.clone(),
         last_stop: stored.last_stop,
         lost: interrupted.map(|previous| previous.fence).or(stored.lost),

@@ -74,6 +74,8 @@ pub(super) enum Wait {
     Delay,
     /// The previous attempt may have succeeded during an outage.
     LateResult,
+    /// The job's offset from its slot hasn't passed.
+    Spread,
 }
 
 /// The attempt that may start, with the fields of its [`RunRecord`].
@@ -82,6 +84,18 @@ pub(super) struct NextAttempt {
     pub(super) slot: Micros,
     pub(super) attempt: u32,
     pub(super) kind: Kind,
+    pub(super) rerun: Option<Micros>,
+}
+
+impl NextAttempt {
+    fn new(slot: Micros, attempt: u32, kind: Kind) -> Self {
+        Self { slot, attempt, kind, rerun: None }
+    }
+
+    /// Whether this starts its slot, and no operator has asked for that. Only such an attempt waits for other jobs.
+    pub(super) fn is_regular_start(&self, state: &State) -> bool {
+        self.attempt == 1 && matches!(self.kind, Kind::Scheduled { .. }) && !state.retry
+    }
 }
 
 pub(super) fn decide(rules: &Rules, memory: &Memory, seen: &Seen<'_>, now: Now) -> Decision {
@@ -96,6 +110,9 @@ pub(super) fn decide(rules: &Rules, memory: &Memory, seen: &Seen<'_>, now: Now) 
     let decision = if seen.is_triggered { for_trigger(rules, seen, now.wall) } else { for_slot(rules, seen, now.wall) };
     match decision {
         Decision::Start(_) if seen.is_paused => Decision::Skip(Skip::Paused),
+        Decision::Start(next) if next.is_regular_start(state) => {
+            wait_for_spread(rules, memory, seen, now.wall).unwrap_or(decision)
+        }
         Decision::Start(next) => wait_before(next, rules, memory, seen, now).unwrap_or(decision),
         Decision::Wait { .. } | Decision::Skip(_) | Decision::Blocked => decision,
     }
@@ -111,7 +128,7 @@ fn for_slot(rules: &Rules, Seen { state, period, .. }: &Seen<'_>, now: Micros) -
         }
         // A retry may start at any time. The next attempt would be too late, so the record mustn't promise one.
         let attempts = if is_late { attempt } else { rules.attempts };
-        Decision::Start(NextAttempt { slot, attempt, kind: Kind::Scheduled { attempts } })
+        Decision::Start(NextAttempt::new(slot, attempt, Kind::Scheduled { attempts }))
     };
 
     // A machine with different time zone rules may have stored this same slot under an earlier time.
@@ -126,7 +143,7 @@ fn for_slot(rules: &Rules, Seen { state, period, .. }: &Seen<'_>, now: Micros) -
     // Only an operator's retry can start the job now. It repeats the latest run, unless that belongs to a later period.
     // Don't test `run.slot == slot`: after a schedule change, the run's slot may be anywhere in the current period.
     if state.retry && run.slot < period.end {
-        return Decision::Start(NextAttempt { slot: run.slot, attempt, kind: Kind::Last { round: run.round() + 1 } });
+        return Decision::Start(NextAttempt::new(run.slot, attempt, Kind::Last { round: run.round() + 1 }));
     }
     Decision::Skip(skip)
 }
@@ -141,29 +158,34 @@ fn why_finished(rules: &Rules, run: &RunRecord, slot: Micros) -> Option<Skip> {
     }
 }
 
-/// The run that a trigger asks for, regardless of pauses.
+/// The run that a trigger or a request for a rerun asks for, regardless of pauses. The trigger goes first.
 fn for_trigger(rules: &Rules, seen: &Seen<'_>, now: Micros) -> Decision {
     let Seen { state, period, .. } = seen;
+    let has_trigger = state.has_trigger_at(now);
+    let rerun = if has_trigger { None } else { state.rerun_at(now) };
     match for_slot(rules, seen, now) {
         // The slot is waiting for another attempt or a retry. A triggered run would end the slot and lose that attempt.
         Decision::Start(next) if next.attempt > 1 || state.retry => return Decision::Start(next),
         Decision::Blocked => return Decision::Blocked,
-        // The trigger has expired, or another machine has taken it.
-        _ if !state.has_trigger_at(now) => return Decision::Skip(Skip::Done),
+        // The request has expired, or another machine has taken it.
+        _ if !has_trigger && rerun.is_none() => return Decision::Skip(Skip::Done),
         _ => {}
     }
 
-    Decision::Start(match &state.run {
-        Some(run) => {
-            NextAttempt { slot: run.slot, attempt: run.attempt, kind: Kind::Triggered { round: run.round() + 1 } }
-        }
+    let next = match &state.run {
+        Some(run) => NextAttempt::new(run.slot, run.attempt, Kind::Triggered { round: run.round() + 1 }),
         // The job has never run, so we make up a slot. However many rounds follow, its position must stay before the
         // current slot, which would otherwise count as started.
-        None => {
-            let slot = period.start.saturating_sub(MAX_RETRIES + 1);
-            NextAttempt { slot, attempt: 0, kind: Kind::Triggered { round: 1 } }
-        }
-    })
+        None => NextAttempt::new(period.start.saturating_sub(MAX_RETRIES + 1), 0, Kind::Triggered { round: 1 }),
+    };
+    Decision::Start(NextAttempt { rerun, ..next })
+}
+
+fn wait_for_spread(rules: &Rules, memory: &Memory, seen: &Seen<'_>, now: Micros) -> Option<Decision> {
+    let offset = rules.spread.offset(&seen.period);
+    let start = seen.period.start + offset;
+    let has_waited = offset == 0 || now >= start || memory.waited_for == Some(seen.state.step());
+    (!has_waited).then(|| Decision::Wait { time: Duration::from_micros(start - now), why: Wait::Spread })
 }
 
 /// Returns the wait that `next` still has ahead of it. Only an attempt that follows another at the same slot has any, and
@@ -200,6 +222,7 @@ mod tests {
     use super::*;
     use crate::base::env::Moment;
     use crate::job::delay::Delay;
+    use crate::job::rules::Spread;
     use crate::job::stored::run_record::{End, Leftovers, Phase};
     use crate::job::time::schedule::Schedule;
 
@@ -210,7 +233,7 @@ mod tests {
     fn decide_after(phase: Option<Phase>, change: impl FnOnce(&mut State, &mut Seen<'_>)) -> Decision {
         let schedule = Schedule::every(Duration::from_secs(60), None).unwrap();
         let delay = Delay { option: Some(Duration::from_secs(20)), has_backoff: true };
-        let rules = Rules { schedule, attempts: 2, late: None, delay };
+        let rules = Rules { schedule, attempts: 2, late: None, delay, spread: Spread::default() };
         let kind = Kind::Scheduled { attempts: 2 };
         let run =
             phase.map(|phase| RunRecord { slot: SLOT, attempt: 1, kind, phase, started: SLOT, ..RunRecord::default() });
@@ -236,7 +259,7 @@ mod tests {
         let failed = Some(Phase::Failed { end, cause: String::new(), leftovers: Leftovers::None, delay: None });
         let succeeded = Some(Phase::Succeeded(end));
         let unfinished = Some(Phase::default());
-        let start = |attempt, kind| Decision::Start(NextAttempt { slot: SLOT, attempt, kind });
+        let start = |attempt, kind| Decision::Start(NextAttempt::new(SLOT, attempt, kind));
         let wait = |seconds, why| Decision::Wait { time: Duration::from_secs(seconds), why };
         let scheduled = Kind::Scheduled { attempts: 2 };
         let trigger = |state: &mut State, seen: &mut Seen<'_>| {

@@ -75,9 +75,10 @@ impl Ending<'_> {
         }
         self.add_markers(&mut run, &mut state).await;
         state.run = Some(run.clone());
-        // `previous_failure` is only shown while an attempt runs.
-        state.previous_failure = None;
-        if run.has_succeeded() {
+        if !run.has_succeeded() {
+            state.previous_failure = None;
+        } else if !self.reruns_earlier_slot() {
+            state.previous_failure = None;
             state.success = run.ended();
             state.retry = false;
         }
@@ -87,6 +88,12 @@ impl Ending<'_> {
         state.revision = 0;
         state.write_if_newer(client, key).await?;
         Ok(Written::Run { run: Box::new(run), has_same_history })
+    }
+
+    /// The success of such a run says nothing about the job's latest slot.
+    fn reruns_earlier_slot(&self) -> bool {
+        let latest_slot = self.plan.rules.schedule.slot_at(self.run.started).ok();
+        self.run.rerun.is_some_and(|slot| Some(slot) < latest_slot)
     }
 
     /// Versions only increase, so a lower one means that the job was forgotten or lost, and then stored again.

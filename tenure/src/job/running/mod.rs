@@ -5,6 +5,7 @@
 //! | Part | Files |
 //! | --- | --- |
 //! | Deciding | `slot.rs` supplies what the store has, and `memory.rs` and `zone_data.rs` the rest. `account.rs` and `obstacle.rs` work out why slots didn't run |
+//! | Waiting for other jobs | `predecessors.rs` and `catch_up.rs` find a `blocker.rs` |
 //! | Following | `scheduler.rs` waits, `reader.rs` reads the job, `restore.rs` repairs it, and `news.rs` asks for alerts. `trouble.rs`, `other_apps.rs` and `duplicates.rs` raise notices. After a failure, `head_start.rs` lets the other machines go first |
 //! | An attempt | `begin.rs`, `attempt.rs` and `end.rs` record it, while `listener.rs` waits for a stop |
 //! | A program | `runner.rs` drives the job, and `closure.rs` runs its work, which sees `run.rs` and `ending.rs` |
@@ -15,6 +16,8 @@
 mod account;
 pub(super) mod attempt;
 pub(super) mod begin;
+mod blocker;
+pub(super) mod catch_up;
 mod closure;
 pub(super) mod decide;
 mod duplicates;
@@ -29,6 +32,7 @@ mod news;
 pub(super) mod notice;
 mod obstacle;
 mod other_apps;
+mod predecessors;
 mod reader;
 mod restore;
 pub(super) mod run;

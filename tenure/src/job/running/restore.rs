@@ -221,7 +221,7 @@ impl Backup {
             }
         }
         // An operator's request may have been carried out since our read, and the history may be gone.
-        let state = State { retry: false, trigger: None, page: None, ..saved.state.clone() };
+        let state = State { retry: false, trigger: None, rerun: None, page: None, ..saved.state.clone() };
         Ok(Continue(Some(state.write_if_newer(client, key).await?)))
     }
 }

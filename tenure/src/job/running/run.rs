@@ -51,7 +51,8 @@ impl Run {
     /// Returns the time this run was scheduled for.
     ///
     /// The time is the same on every machine and for every attempt, so you can use it to identify the run's output. For
-    /// a [triggered](crate::job::Job::trigger) run, this is the time it started.
+    /// a [triggered](crate::job::Job::trigger) run, this is the time it started, unless it's a
+    /// [rerun](crate::job::Job::rerun).
     pub fn slot(&self) -> SystemTime {
         self.slot
     }

@@ -49,7 +49,7 @@ pub(in crate::job) struct Runner {
 /// The result of one turn with the job's lock.
 enum Tried {
     Over(Outcome),
-    /// No attempt may start for this long.
+    /// No attempt may start for this long. Zero means that a predecessor has to succeed first.
     Delayed(Duration),
 }
 
@@ -205,6 +205,13 @@ impl Running {
         }
 
         loop {
+            if let Some(predecessor) = slot.wait_until_ready(give_up_at - env.now(), longest_wait).await? {
+                let message = format!(
+                    "the job {:?} was not started, because {predecessor:?} had not succeeded in time",
+                    lock.name()
+                );
+                return Err(Error::new(ErrorKind::Timeout, message));
+            }
             let guard = lock_for_slot(lock, &slot, give_up_at - env.now()).await?;
             slot.catch_up(to_system_time(env.wall()))?;
             let tried = self.attempt_and_release(&mut slot, guard).await;
@@ -213,6 +220,7 @@ impl Running {
             }
             let remaining = match tried? {
                 Tried::Over(outcome) => return Ok(outcome),
+                Tried::Delayed(Duration::ZERO) => continue,
                 Tried::Delayed(remaining) => remaining,
             };
 

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
+use super::blocker::Blocker;
+use super::catch_up::{Delay, Finding, Place};
 use super::decide::{Decision, Skip, Wait};
 use super::head_start::{Mode, OwnFailure, lock_poll_interval};
 use super::memory::{Memory, Now};
@@ -36,18 +38,25 @@ const EXACT_TIME_WITHIN: Duration = Duration::from_secs(10);
 pub struct Order {
     plan: Arc<Plan>,
     source: Option<Source>,
+    place: Option<Arc<Place>>,
 }
 
 impl Order {
     /// A scheduler only starts over if this is another plan than in its previous order.
     pub fn new(plan: Arc<Plan>) -> Self {
-        Self { plan, source: None }
+        Self { plan, source: None, place: None }
     }
 
     /// Sets the job's [`Source`]. Jobs with the same `line_hash` do the same work.
     #[must_use]
     pub fn with_source(self, file: &str, line: u32, command: &str, line_hash: Option<u32>) -> Self {
         Self { source: Some(Source::new(file, line, command, line_hash)), ..self }
+    }
+
+    /// Makes the job catch up in order with the other lines of its daemon.
+    #[must_use]
+    pub fn with_place(self, place: Arc<Place>) -> Self {
+        Self { place: Some(place), ..self }
     }
 }
 
@@ -83,6 +92,9 @@ pub(super) struct Scheduler {
     reader: Reader,
     trouble: Trouble,
     sleeper: Sleeper,
+    place: Option<Arc<Place>>,
+    /// The job that our latest read found us waiting for.
+    blocker: Option<Blocker>,
     /// How long [`due`](Self::due) sleeps before its next read of the store.
     next_sleep: Duration,
 }
@@ -98,12 +110,15 @@ impl Scheduler {
             reader: Reader::new(notices.clone()),
             trouble: Trouble::new(mode, notices),
             sleeper: Sleeper::default(),
+            place: None,
+            blocker: None,
             next_sleep: Duration::ZERO,
         }
     }
 
     /// The backup and an ongoing outage carry over to a new plan, but what we remember about slots doesn't.
-    pub(super) fn obey(&mut self, Order { plan, source }: Order) {
+    pub(super) fn obey(&mut self, Order { plan, source, place }: Order) {
+        self.place = place;
         self.reader.set_source(source);
         if !Arc::ptr_eq(&plan, &self.plan) {
             self.plan = plan;
@@ -144,15 +159,23 @@ impl Scheduler {
         })
     }
 
-    /// Sleeps for `time`, or until the job is changed or its server has restarted.
+    /// Sleeps for `time`, or until the job or its blocker is changed, or its server has restarted.
     async fn sleep(&mut self, time: Duration, on_failure: OnFailure) {
         let end = self.plan.env().now() + time;
+        let blocker = self.blocker.take();
         loop {
             let plan = &*self.plan;
+            let until_blocker_changes = async {
+                match &blocker {
+                    Some(blocker) => Box::pin(blocker.until_changed(plan)).await,
+                    None => pending().await,
+                }
+            };
             tokio::select! {
                 biased;
                 () = self.sleeper.sleep(&plan.client, &plan.key, end - plan.env().now(), on_failure) => {}
                 () = self.reader.backup.until_restart(plan) => {}
+                () = until_blocker_changes => {}
             }
             // The next read stores a forgotten job again. Don't hurry that, as the operator may be about to stop us.
             if !self.was_just_forgotten().await {
@@ -175,7 +198,7 @@ impl Scheduler {
             Decision::Start(next) if next.attempt == 1 && self.is_on_time(&slot, &state) => Verdict::Start(next),
             _ => slot.decide_and_record_gaps(&state).await?,
         };
-        match verdict {
+        match self.keep_order(verdict, &slot, &state).await? {
             Verdict::Start(next) => {
                 self.reader.warn_of_repeat(&slot, &state);
                 slot.due_attempt = next.attempt;
@@ -191,6 +214,15 @@ impl Scheduler {
                     sleep_for = sleep_for.min(SHORTEST_WATCH_PAUSE);
                 }
             }
+            Verdict::Behind(blocker) => {
+                sleep_for = sleep_for.min(blocker.sleep_time(&slot));
+                if let Some(obstacle) = blocker.as_obstacle(&self.plan, slot.due_since) {
+                    self.trouble.end_error_series();
+                    self.trouble.note_obstacle(&self.plan, obstacle);
+                    is_idle = false;
+                }
+                self.blocker = Some(blocker);
+            }
             Verdict::Skip(skipped) => {
                 self.finish_slot(&slot, skipped.skip);
                 if let Some(paused_until) = skipped.pause.and_then(|paused| paused.until) {
@@ -199,7 +231,7 @@ impl Scheduler {
             }
         }
 
-        if state.has_trigger_at(slot.clock.now()) {
+        if state.has_trigger_at(slot.clock.now()) || state.rerun_at(slot.clock.now()).is_some() {
             slot.is_triggered = true;
             slot.memory = Memory::default();
             if let Verdict::Start(_) = slot.decide_and_record_gaps(&state).await? {
@@ -216,6 +248,29 @@ impl Scheduler {
         Ok(None)
     }
 
+    /// Holds back a late slot while earlier lines of the daemon are [catching up](super::catch_up).
+    async fn keep_order(&self, verdict: Verdict, slot: &Slot, state: &State) -> Result<Verdict> {
+        let Some(place) = &self.place else { return Ok(verdict) };
+        let finding = match &verdict {
+            Verdict::Start(next) if next.is_regular_start(state) => Finding::Due,
+            Verdict::Skip(skipped) if skipped.skip == Skip::Paused => Finding::Paused,
+            _ => Finding::Other,
+        };
+        place.report(slot, state, finding);
+        if finding != Finding::Due {
+            return Ok(verdict);
+        }
+
+        Ok(match Box::pin(place.delay(slot)).await? {
+            None => verdict,
+            Some(Delay::Unsure(time)) => Verdict::Wait { time, why: Wait::Delay },
+            Some(Delay::Behind(blocker)) => {
+                Box::pin(blocker.record(slot, state)).await?;
+                Verdict::Behind(blocker)
+            }
+        })
+    }
+
     /// Whether the state expects this very slot, and we know of nothing that could hold it back.
     fn is_on_time(&self, slot: &Slot, state: &State) -> bool {
         let may_be_paused = state.paused_until.is_some()
@@ -223,6 +278,7 @@ impl Scheduler {
             || self.reader.backup.may_be_paused(slot.clock.now());
         state.timetable.next == slot.at
             && self.plan.rules.has_same_schedule(state)
+            && self.plan.after.is_empty()
             && slot.obstacle.is_none()
             && !may_be_paused
     }

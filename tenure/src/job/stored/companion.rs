@@ -45,6 +45,7 @@ pub(in crate::job) enum Part {
     Condition,
     Source,
     Conflict,
+    Reruns,
     /// The [output](super::logs) of the running attempt, the latest success and the latest failure.
     RunningLog,
     SuccessLog,
@@ -79,6 +80,7 @@ impl Part {
             Self::Condition => "condition".to_owned(),
             Self::Source => "source".to_owned(),
             Self::Conflict => "conflict".to_owned(),
+            Self::Reruns => "reruns".to_owned(),
             Self::RunningLog => "log-running".to_owned(),
             Self::SuccessLog => "log-success".to_owned(),
             Self::FailureLog => "log-failure".to_owned(),
@@ -128,6 +130,7 @@ pub(in crate::job) async fn remove_all(client: &Client, job: &Key) -> Result<()>
         Part::Logged,
         Part::Source,
         Part::Conflict,
+        Part::Reruns,
     ];
     let pages = (0..PAGES).map(Part::Page);
     let logs = [Part::RunningLog, Part::SuccessLog, Part::FailureLog];

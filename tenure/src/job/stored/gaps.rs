@@ -345,9 +345,14 @@ impl Gaps {
     pub(in crate::job) fn keep_cause(&mut self, cause: Entry) {
         let has_cause = self.stored_cause.as_ref().is_some_and(|stored| stored.first == cause.first);
         if !has_cause {
-            self.stored_cause = Some(cause);
-            self.shrink_to_fit_note();
+            self.replace_cause(cause);
         }
+    }
+
+    /// Like [`keep_cause`](Self::keep_cause), for a cause that all machines agree on.
+    pub(in crate::job) fn replace_cause(&mut self, cause: Entry) {
+        self.stored_cause = Some(cause);
+        self.shrink_to_fit_note();
     }
 
     /// Makes the gaps fit in a note, first by dropping the details of older gaps and then by merging the oldest.

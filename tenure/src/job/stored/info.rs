@@ -46,6 +46,11 @@ pub struct JobInfo {
     pub last_success: Option<SystemTime>,
     /// The first slot that hasn't started yet. This is in the past if the job is overdue.
     pub next_slot: Option<SystemTime>,
+    /// How long after its time `next_slot` starts, because of the job's [`spread`](crate::job::Job::spread).
+    pub spread: Duration,
+    /// The job that the latest slot is waiting for: a [predecessor](crate::job::Job::after), or an earlier crontab line
+    /// that is catching up.
+    pub waiting_for: Option<String>,
     /// When the next attempt at the latest slot is due, after a failed attempt. A pause holds it back, and a retry or a
     /// trigger starts it sooner.
     ///
@@ -75,7 +80,8 @@ pub struct JobInfo {
     pub paused: Option<PauseInfo>,
     /// Whether an attempt requested with [`retry`](crate::job::Job::retry) has yet to start.
     pub retry_pending: bool,
-    /// Why the previous attempt failed, if it did. This is only set while an attempt is running.
+    /// Why the previous attempt failed, if it did. This is only set while an attempt is running, and after a
+    /// [rerun](crate::job::Job::rerun) of an earlier slot has succeeded.
     pub previous_failure: Option<String>,
     /// The job's crontab line, if it's scheduled by `tenure cron`.
     pub source: Option<Source>,
@@ -91,10 +97,12 @@ pub struct JobInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RunInfo {
-    /// The scheduled time or, for a triggered run, the time it started.
+    /// The scheduled time or, for a triggered run that isn't a rerun, the time it started.
     pub slot: SystemTime,
     /// Whether the run was started by a [trigger](crate::job::Job::trigger) rather than by the schedule.
     pub triggered: bool,
+    /// Whether the triggered run is a [rerun](crate::job::Job::rerun) of `slot`.
+    pub rerun: bool,
     /// The attempt number, starting at 1.
     pub attempt: u32,
     /// The number of attempts allowed by the machine that ran this one.
@@ -154,7 +162,7 @@ impl RunResult {
 impl JobInfo {
     /// Returns `true` if the most recent attempt to end either failed or was interrupted.
     ///
-    /// A new attempt doesn't affect this until it ends.
+    /// A new attempt doesn't affect this until it ends, and neither does the success of an earlier slot's rerun.
     pub fn has_failed(&self) -> bool {
         self.previous_failure.is_some() || self.last_run.as_ref().is_some_and(|run| run.cause().is_some())
     }
@@ -248,6 +256,9 @@ impl JobInfo {
         let next_attempt = state.next_attempt(now).map(to_system_time);
         let blocked = state.has_future_run(now);
         let overdue = pause.is_job_overdue(&state, now);
+        let paused = pause.active_at(now);
+        let is_waiting = state.is_waiting_at(now) && paused.is_none();
+        let waiting_for = if is_waiting { state.timetable.waiting.map(|waiting| waiting.job) } else { None };
         // An attempt clears `previous_failure` when it records its end, which an interrupted one never did.
         let previous_failure = if is_interrupted { None } else { state.previous_failure };
         Ok(Some(Self {
@@ -256,13 +267,15 @@ impl JobInfo {
             last_run: state.run.map(|run| RunInfo::new(run, is_interrupted)),
             last_success: state.success.map(to_system_time),
             next_slot: Some(to_system_time(state.timetable.next)),
+            spread: Duration::from_micros(state.timetable.spread),
+            waiting_for,
             next_attempt,
             overdue,
             blocked,
             keeps_missing_slots,
             conflicting_apps,
             duplicates: Vec::new(),
-            paused: pause.active_at(now),
+            paused,
             retry_pending: state.retry,
             previous_failure,
             source: None,
@@ -278,6 +291,8 @@ impl JobInfo {
             last_run: None,
             last_success: None,
             next_slot: None,
+            spread: Duration::ZERO,
+            waiting_for: None,
             next_attempt: None,
             overdue: false,
             blocked: false,
@@ -399,6 +414,7 @@ impl RunInfo {
         Self {
             slot: to_system_time(shown.slot),
             triggered: run.is_triggered(),
+            rerun: run.rerun.is_some(),
             attempt: shown.attempt,
             attempts: shown.attempts,
             host: run.host.clone(),

@@ -2,7 +2,7 @@
 //! `run_record.rs`, which describes the attempt in it.
 //!
 //! `companion.rs` and `kept.rs` provide access to the other notes, which are defined in `pages.rs`, `gaps.rs`,
-//! `logs.rs`, `pause.rs`, `source.rs`, `conflict.rs`, `forgotten.rs` and `wake.rs` (the list of recently changed jobs).
+//! `logs.rs`, `pause.rs`, `reruns.rs`, `source.rs`, `conflict.rs`, `forgotten.rs` and `wake.rs` (the list of recently changed jobs).
 //! `holder.rs` reads the job's lock, and `info.rs`, `batch.rs`, `misses.rs` and `history.rs` read jobs for display.
 //! `notes.rs` makes the requests, and `outage.rs` retries them.
 //!
@@ -23,6 +23,7 @@ pub(super) mod notes;
 pub(super) mod outage;
 pub(super) mod pages;
 pub(super) mod pause;
+pub(super) mod reruns;
 pub(super) mod run_record;
 pub(super) mod source;
 pub(super) mod state;

@@ -270,7 +270,7 @@ async fn record_gaps_of_last_pause(client: &Client, key: &Key, now: Micros) -> R
 
     let postponed_by = next_slot - state.timetable.next;
     let overdue = state.timetable.overdue.saturating_add(postponed_by);
-    let timetable = Timetable { next: next_slot, overdue, ..state.timetable };
+    let timetable = Timetable { next: next_slot, overdue, waiting: None, ..state.timetable };
     let new_state = State { timetable, ..state };
     let _ = new_state.write_revision(client, key).await;
     Ok(())

@@ -41,6 +41,8 @@ pub(in crate::job) struct RunRecord {
     /// The application that made it, if that was named explicitly. The history's entries can't carry this, because
     /// earlier releases couldn't read them with another field.
     pub(in crate::job) app: Option<String>,
+    /// The past slot that a triggered run repeats. For the history's entries, it's in [another note](super::reruns).
+    pub(in crate::job) rerun: Option<Micros>,
 }
 
 /// Why an attempt was made, and whether another one may follow.
@@ -177,7 +179,7 @@ impl RunRecord {
 
     /// Whether this attempt consumes a trigger. Between two attempts at a slot, a trigger only starts the next sooner.
     pub(in crate::job) fn answers_trigger(&self) -> bool {
-        self.is_triggered() || self.attempt > 1
+        self.rerun.is_none() && (self.is_triggered() || self.attempt > 1)
     }
 
     pub(in crate::job) fn shown_numbers(&self) -> ShownNumbers {
@@ -185,8 +187,10 @@ impl RunRecord {
         match self.kind {
             Kind::Scheduled { attempts } => ShownNumbers { slot, attempt, attempts },
             Kind::Last { .. } => ShownNumbers { slot, attempt, attempts: attempt },
-            // Use its start time as the slot, so that the slot is unique.
-            Kind::Triggered { .. } => ShownNumbers { slot: self.started, attempt: 1, attempts: 1 },
+            // Without a slot to rerun, use its start time, so that the slot is unique.
+            Kind::Triggered { .. } => {
+                ShownNumbers { slot: self.rerun.unwrap_or(self.started), attempt: 1, attempts: 1 }
+            }
         }
     }
 
@@ -303,9 +307,11 @@ struct Stored {
     stop: Option<StopRequest>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     app: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    rerun: Option<Micros>,
 }
 
-fn is_zero(number: &u64) -> bool {
+pub(super) fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
@@ -338,8 +344,8 @@ impl From<Stored> for RunRecord {
         let slot = stored.position.saturating_sub(stored.retries);
         let kind = stored.kind();
         let phase = stored.phase();
-        let Stored { attempt, request, fence, host, pid, started, warn_after, stop, app, .. } = stored;
-        Self { slot, attempt, kind, phase, request, fence, host, pid, started, warn_after, stop, app }
+        let Stored { attempt, request, fence, host, pid, started, warn_after, stop, app, rerun, .. } = stored;
+        Self { slot, attempt, kind, phase, request, fence, host, pid, started, warn_after, stop, app, rerun }
     }
 }
 
@@ -368,6 +374,7 @@ impl From<RunRecord> for Stored {
             warn_after: run.warn_after,
             stop: run.stop,
             app: run.app,
+            rerun: run.rerun,
         }
     }
 }

@@ -16,7 +16,7 @@ use std::ops::Not;
 use serde::{Deserialize, Serialize};
 
 use super::notes::{poll_note, raise_note, unreadable, with_notes};
-use super::run_record::RunRecord;
+use super::run_record::{RunRecord, is_zero};
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
@@ -34,7 +34,7 @@ pub(in crate::job) struct State {
     pub(in crate::job) timetable: Timetable,
     pub(in crate::job) run: Option<RunRecord>,
     pub(in crate::job) success: Option<Micros>,
-    /// While `run` has no end: why the attempt before it failed.
+    /// Why the attempt before `run` failed. This lasts until `run` ends, or beyond that if it reruns an earlier slot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::job) previous_failure: Option<String>,
     /// Whether an operator has allowed one more attempt. The next attempt to start consumes it.
@@ -43,6 +43,10 @@ pub(in crate::job) struct State {
     /// Until this time, a scheduler may start one run outside the schedule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::job) trigger: Option<Micros>,
+    /// The same for a run of a past slot. Earlier releases drop this field, whereas they would run a `trigger` for the
+    /// present.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::job) rerun: Option<RerunRequest>,
     /// A copy of the [pause](super::pause)'s end, in case that note is lost or its server is down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::job) paused_until: Option<Micros>,
@@ -75,6 +79,25 @@ pub(in crate::job) struct Timetable {
     pub(in crate::job) next: Micros,
     /// The job is overdue if `next` hasn't started by this time.
     pub(in crate::job) overdue: Micros,
+    /// How long after its time `next` starts. This is only for display, and for the jobs that run after this one.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(in crate::job) spread: Micros,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::job) waiting: Option<Waiting>,
+}
+
+/// The job that the latest slot is waiting for.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(in crate::job) struct Waiting {
+    pub(in crate::job) job: String,
+    /// After this time, the slot is lost or its machines are gone.
+    pub(in crate::job) until: Micros,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(in crate::job) struct RerunRequest {
+    pub(in crate::job) slot: Micros,
+    pub(in crate::job) until: Micros,
 }
 
 /// When a schedule took effect.
@@ -156,6 +179,21 @@ impl State {
         self.trigger.is_some_and(|until| now < until)
     }
 
+    /// The slot that an unexpired request asks to run again.
+    pub(in crate::job) fn rerun_at(&self, now: Micros) -> Option<Micros> {
+        self.rerun.filter(|request| now < request.until).map(|request| request.slot)
+    }
+
+    pub(in crate::job) fn is_waiting_at(&self, now: Micros) -> bool {
+        self.timetable.waiting.as_ref().is_some_and(|waiting| now < waiting.until)
+    }
+
+    /// Whether `run` has succeeded, unless it was a rerun of an earlier slot than the latest. Only those leave `success`
+    /// unchanged.
+    pub(in crate::job) fn counts_as_success(&self, run: &RunRecord) -> bool {
+        run.has_succeeded() && (!run.is_triggered() || self.success >= Some(run.started))
+    }
+
     pub(in crate::job) fn same_run_mut(&mut self, run: &RunRecord) -> Option<&mut RunRecord> {
         self.run.as_mut().filter(|latest| latest.is_same_attempt_by_same_holder(run))
     }
@@ -203,6 +241,9 @@ impl State {
             run.app = None;
             return true;
         }
+        if self.timetable.waiting.take().is_some() {
+            return true;
+        }
         if self.stopped.len() > 1 {
             self.stopped.remove(0);
             return true;
@@ -234,6 +275,7 @@ impl State {
 
     pub(in crate::job) async fn read(client: &Client, key: &Key) -> Result<Option<Self>> {
         let note = with_notes(client, key, |notes, key| notes.get(key)).await?;
+        client.core.store.job_watches.publish(key, note.as_ref());
         note.map(|note| Self::decode(key, &note)).transpose()
     }
 
@@ -253,6 +295,7 @@ impl State {
     pub(in crate::job) async fn write_if_newer(&self, client: &Client, key: &Key) -> Result<Self> {
         let note = self.clone().encode()?;
         let stored = raise_note(client, key, note).await?;
+        client.core.store.job_watches.publish(key, Some(&stored));
         Self::decode(key, &stored)
     }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::Note;
 use crate::base::env::Executor;
+use crate::record::Record;
 
 /// Generic advice for stores without commits.
 pub(crate) const CHECK_THE_FENCE: &str = "Check the fence where the data is, with tenure-fence: `FenceTable` in Postgres or SQLite, `FenceGate` in a service";
@@ -37,6 +38,8 @@ pub struct Properties {
     pub(crate) verifies_transactions: bool,
     /// The advice to give a user who starts a transaction on a store without commits.
     pub(crate) instead_of_commits: &'static str,
+    /// How many holders a semaphore can have.
+    pub(crate) max_holders: u32,
     /// How many bytes of an attempt's output the store keeps.
     pub(crate) max_log: usize,
     /// Whether a replaced note may keep using space until a compaction, so that frequent writes can fill the store.
@@ -61,6 +64,7 @@ impl Properties {
             max_passes: None,
             verifies_transactions: false,
             instead_of_commits: CHECK_THE_FENCE,
+            max_holders: Record::MAX_REQUESTS as u32,
             max_log: Note::MAX,
             keeps_old_writes: true,
             batches_reads: false,

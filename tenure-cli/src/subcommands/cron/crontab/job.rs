@@ -7,6 +7,7 @@ use tenure::internals::job::{Plan, Schedule};
 
 use super::mistakes::Mistake;
 use super::options::Options;
+use super::pipelines::Predecessor;
 
 pub(crate) const DEFAULT_SHELL: &str = "/bin/sh";
 
@@ -70,6 +71,18 @@ impl Job {
         Some(name)
     }
 
+    /// The names of the jobs that this one runs after.
+    pub(crate) fn predecessors(&self) -> Vec<String> {
+        self.options.after.iter().map(|predecessor| self.name_of(predecessor)).collect()
+    }
+
+    fn name_of(&self, Predecessor { name, is_per_host }: &Predecessor) -> String {
+        match self.name.rsplit_once('@') {
+            Some((_, host)) if *is_per_host => format!("{name}@{host}"),
+            _ => name.clone(),
+        }
+    }
+
     pub(crate) fn renamed(&self, name: &str) -> Self {
         Self { name: name.to_owned(), ..self.clone() }
     }
@@ -97,6 +110,8 @@ impl Job {
         let plan = Plan::new(client, &self.name, schedule, self.options.attempts, self.options.late)?;
         let elder = self.namesake.as_ref().filter(|namesake| matches!(namesake, Namesake::Elder(_)));
         Ok(plan
+            .after(&self.predecessors())?
+            .with_spread(self.options.spread)?
             .with_backoff()
             .paused_with(elder.map(Namesake::name))
             .with_app(self.app.clone())

@@ -2,8 +2,8 @@
 //!
 //! `parser.rs` turns lines into the jobs defined in `job.rs`. `line.rs` handles line syntax, `options.rs` the comment
 //! above a job, `name.rs` default names, `repeats.rs` lines that share a default name, and `label.rs` the part of a
-//! command that gets stored. `placement.rs` says which machines run a line, `mistakes.rs` finds the errors that only
-//! affect their own line, and `habits/` warns about jobs that work under cron but not under tenure.
+//! command that gets stored. `placement.rs` says which machines run a line, and `pipelines.rs` which
+//! jobs it follows. `mistakes.rs` finds the errors that only affect their own line, and `habits/` warns about jobs that work under cron but not under tenure.
 
 mod habits;
 mod job;
@@ -14,6 +14,7 @@ mod mistakes;
 mod name;
 mod options;
 mod parser;
+mod pipelines;
 mod placement;
 mod release;
 mod repeats;
@@ -252,6 +253,10 @@ fn parse(bytes: &[u8], parser: &mut Parser) -> Vec<String> {
             errors.push(format!("{}:{}: {}", parser.file, repeat.line, repeat.message));
         }
     }
+
+    let findings = pipelines::resolve(&mut parser.jobs);
+    parser.warnings.extend(findings.warnings);
+    errors.extend(findings.errors.iter().map(|error| format!("{}:{}: {}", parser.file, error.line, error.text)));
     errors
 }
 

@@ -8,6 +8,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use tenure::internals::shorten_for_message;
 
+use super::pipelines::Predecessor;
 use super::placement::{Placement, parse_tag};
 use crate::shared::job_options::{KeepOutput, check_warn_after};
 use crate::shared::store::without_password;
@@ -17,7 +18,7 @@ const SCHEDULE_OR_COMMAND_WORDS: [&str; 6] = ["--cron", "--every", "--command", 
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Options {
-    /// The comment's words, minus `zone` and the hooks. Includes `name` if the comment has one.
+    /// The comment's words, minus `zone`, `after` and the hooks. Includes `name` if the comment has one.
     pub(crate) words: Vec<String>,
     pub(crate) name: Option<String>,
     /// The name is the `all` of `--keep-output all`.
@@ -31,6 +32,8 @@ pub(crate) struct Options {
     pub(crate) attempts: u32,
     pub(crate) attempt_delay: Option<Duration>,
     pub(crate) late: Option<Duration>,
+    pub(crate) after: Vec<Predecessor>,
+    pub(crate) spread: Option<Duration>,
     pub(crate) warn_after: Option<Duration>,
     keep_output: Option<KeepOutput>,
     /// Whether `late` came from the command line rather than the comment.
@@ -54,6 +57,8 @@ impl Default for Options {
             attempts: 1,
             attempt_delay: None,
             late: None,
+            after: Vec::new(),
+            spread: None,
             warn_after: None,
             keep_output: None,
             is_late_inherited: false,
@@ -138,6 +143,10 @@ impl Reader {
         remove_option(&mut words, "--on-change");
         // `tenure cron` passes its own --tz to each run.
         remove_option(&mut words, "--tz");
+        // It also adds the host to the names of `--each-host` predecessors.
+        remove_option(&mut words, "--after");
+        let after = matches.get_many::<String>("after").unwrap_or_default();
+        let after = after.map(|name| Predecessor { name: name.clone(), is_per_host: false }).collect();
         let placement = self.take_placement(&mut words, &matches);
 
         let on_failure = value::<OsString>(&matches, "on_failure").map(|hook| hook.to_string_lossy().into_owned());
@@ -154,6 +163,8 @@ impl Reader {
             attempts: value(&matches, "attempts").unwrap_or(1),
             attempt_delay: value(&matches, "attempt_delay"),
             late: value(&matches, "late"),
+            after,
+            spread: value(&matches, "spread"),
             warn_after: value(&matches, "warn_after"),
             keep_output: value(&matches, "keep_output"),
             is_late_inherited: false,

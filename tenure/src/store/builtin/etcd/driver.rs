@@ -35,6 +35,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         max_passes: Some(999),
         verifies_transactions: false,
         instead_of_commits: CHECK_THE_FENCE,
+        max_holders: 1_000,
         max_log: Note::MAX_LARGE,
         keeps_old_writes: true,
         batches_reads: false,

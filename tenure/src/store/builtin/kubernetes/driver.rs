@@ -35,6 +35,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         verifies_transactions: false,
         instead_of_commits: CHECK_THE_FENCE,
         // Listing the jobs downloads every note in full.
+        max_holders: 100,
         max_log: 4 * 1024,
         keeps_old_writes: true,
         batches_reads: false,

@@ -32,6 +32,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         max_passes: None,
         verifies_transactions: false,
         instead_of_commits: CHECK_THE_FENCE,
+        max_holders: Properties::new().max_holders,
         max_log: Note::MAX_LARGE,
         keeps_old_writes: false,
         batches_reads: false,

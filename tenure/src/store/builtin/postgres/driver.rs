@@ -31,6 +31,7 @@ pub(in crate::store::builtin) const DRIVER: Driver = Driver {
         max_passes: None,
         verifies_transactions: true,
         instead_of_commits: "Begin a database transaction, and call `guard.verify` in it",
+        max_holders: Properties::new().max_holders,
         max_log: Note::MAX_LARGE,
         keeps_old_writes: false,
         batches_reads: true,

@@ -27,6 +27,7 @@ pub(in crate::store::builtin) const REDLOCK: Driver = Driver {
         verifies_transactions: false,
         instead_of_commits: INSTEAD_OF_COMMITS,
         // A membership change copies all notes to the new nodes, and a custom store only takes small ones.
+        max_holders: Properties::new().max_holders,
         max_log: Note::MAX,
         keeps_old_writes: false,
         batches_reads: false,
@@ -53,6 +54,7 @@ pub(in crate::store::builtin) const RING: Driver = Driver {
         verifies_transactions: false,
         instead_of_commits: INSTEAD_OF_COMMITS,
         // A membership change copies all notes to the new nodes, and a custom store only takes small ones.
+        max_holders: Properties::new().max_holders,
         max_log: Note::MAX,
         keeps_old_writes: false,
         batches_reads: false,

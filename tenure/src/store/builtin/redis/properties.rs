@@ -15,6 +15,7 @@ pub(super) const PROPERTIES: Properties = Properties {
     max_passes: None,
     verifies_transactions: false,
     instead_of_commits: CHECK_THE_FENCE,
+    max_holders: Properties::new().max_holders,
     max_log: Note::MAX_LARGE,
     keeps_old_writes: false,
     batches_reads: false,

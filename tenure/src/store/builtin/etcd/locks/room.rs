@@ -4,9 +4,10 @@ use super::stored::Lock;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::key::Key;
 use crate::record::{Acquire, Op, Record};
+use crate::store::builtin::etcd::driver::DRIVER;
 
 /// Holders are capped because each one costs three writes per renewal, and a grant reads all of them.
-const MAX_HOLDERS: usize = 1_000;
+const MAX_HOLDERS: usize = DRIVER.properties.max_holders as usize;
 
 /// Refuses a new request that could exceed the holder limit. Waiters count, because they could all be granted at once.
 ///

@@ -16,7 +16,7 @@ use crate::store::shared::Snapshot;
 mod spec;
 
 /// The maximum number of holders and waiters per lock, combined.
-const MAX_REQUESTS: usize = 100;
+const MAX_REQUESTS: usize = super::driver::DRIVER.properties.max_holders as usize;
 /// The record size beyond which new requests are refused. Annotations are limited to 256 KiB, and base64 adds a third.
 const MAX_BYTES: usize = 180 * 1024;
 /// How long a Lease is kept after its record expires. By then, every server's clock has passed the last fencing token.

@@ -1,0 +1,119 @@
+//! Another job that a slot has to wait for: a [predecessor](super::predecessors), or an earlier line that is being
+//! [caught up](super::catch_up).
+
+use std::future::pending;
+use std::time::Duration;
+
+use super::obstacle::Obstacle;
+use super::slot::Slot;
+use crate::base::env::Moment;
+use crate::base::error::Result;
+use crate::base::key::Key;
+use crate::job::plan::Plan;
+use crate::job::stored::companion::{Part, try_write_history};
+use crate::job::stored::gaps::{Entry, GapReason, Gaps};
+use crate::job::stored::notes::poll_note;
+use crate::job::stored::state::{State, Waiting};
+use crate::job::stored::wake::MAX_SLEEP;
+use crate::record::{Micros, micros};
+
+/// How often a client reads a blocker that is running, however many of its jobs wait for it.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the store shows a wait, unless a machine confirms it.
+const SHOWN_FOR: Duration = Duration::from_secs(300);
+/// The minimum interval between such confirmations.
+const CONFIRM_AFTER: Duration = Duration::from_secs(120);
+
+#[derive(Clone, Debug)]
+pub(super) struct Blocker {
+    pub(super) job: Key,
+    /// The version of its state when we read it.
+    pub(super) version: u128,
+    /// Whether it's running, or about to start.
+    pub(super) is_active: bool,
+    /// Check again after this time, even if its state is the same.
+    pub(super) check_in: Duration,
+    /// What is wrong with it, if waiting is unlikely to help.
+    pub(super) fault: Option<&'static str>,
+}
+
+impl Blocker {
+    pub(super) fn new(job: &Key, state: &State, is_active: bool) -> Self {
+        Self { job: job.clone(), version: state.version(), is_active, check_in: MAX_SLEEP, fault: None }
+    }
+
+    /// `fault` continues the phrase "it was waiting for JOB, which".
+    pub(super) fn faulty(job: &Key, state: Option<&State>, fault: &'static str) -> Self {
+        Self { fault: Some(fault), ..Self::new(job, state.unwrap_or(&State::default()), false) }
+    }
+
+    /// The cause of the slot's gap, should it be missed.
+    fn cause(&self) -> String {
+        format!("it was waiting for {:?}, which {}", self.job, self.fault.unwrap_or("had not succeeded"))
+    }
+
+    /// A fault makes the slot count as missed after a few minutes, like any other obstacle that started at `since`.
+    pub(super) fn as_obstacle(&self, plan: &Plan, since: Moment) -> Option<Obstacle> {
+        self.fault?;
+        Some(Obstacle::new(plan, since, GapReason::NotStarted, Some(self.cause())))
+    }
+
+    /// How long the `slot` may sleep, unless the blocker changes.
+    pub(super) fn sleep_time(&self, slot: &Slot) -> Duration {
+        // A slot is only too late once its limit has passed.
+        self.check_in.min(slot.time_left() + Duration::from_millis(1))
+    }
+
+    /// Waits until the client has read a later state of the blocker. This only polls while the blocker is active, and
+    /// otherwise relies on the client's other reads, such as those of the blocker's own scheduler.
+    ///
+    /// This is cancel safe.
+    pub(super) async fn until_changed(&self, plan: &Plan) {
+        let client = &plan.client;
+        let watch = client.core.store.job_watches.of(&self.job);
+        let poll = async {
+            if !self.is_active {
+                pending::<!>().await;
+            }
+            watch.keep_reading(plan.env(), POLL_INTERVAL, Duration::ZERO, || poll_note(client, &self.job)).await
+        };
+
+        let mut latest = watch.subscribe();
+        tokio::select! {
+            biased;
+            _ = latest.wait_for(|note| note.as_ref().is_some_and(|note| note.version > self.version)) => {}
+            never = poll => never,
+        }
+    }
+
+    /// Stores what the `slot` is waiting for, and keeps the job from looking overdue in the meantime.
+    pub(super) async fn record(&self, slot: &Slot, state: &State) -> Result<()> {
+        let Plan { client, key, rules, alerts, .. } = &*slot.plan;
+        if state.timetable.schedule.is_empty() {
+            // The job was forgotten.
+            return Ok(());
+        }
+        let last_start = rules.last_start(&slot.period());
+        let until: Micros = last_start.min(slot.clock.now() + micros(SHOWN_FOR));
+        let stored = state.timetable.waiting.as_ref().filter(|stored| stored.job == self.job.as_str());
+        let is_recent =
+            |stored: &Waiting| stored.until > slot.clock.now() && stored.until + micros(CONFIRM_AFTER) > until;
+        if stored.is_some_and(|stored| stored.until == last_start || (until < last_start && is_recent(stored))) {
+            return Ok(());
+        }
+
+        let cause = Entry::cause(slot.period(), GapReason::NotStarted, Some(&self.cause()));
+        let set_cause = |gaps: &mut Gaps| gaps.replace_cause(cause.clone());
+        try_write_history(client, key, || alerts.gaps.change(client, key, Part::Gaps, set_cause)).await?;
+
+        let mut state = state.clone();
+        let timetable = &mut state.timetable;
+        timetable.waiting = Some(Waiting { job: self.job.as_str().to_owned(), until });
+        let has_lost_a_slot = timetable.next < slot.at;
+        if !has_lost_a_slot && self.fault.is_none() {
+            timetable.overdue = timetable.overdue.max(until);
+        }
+        state.write_revision(client, key).await?;
+        Ok(())
+    }
+}

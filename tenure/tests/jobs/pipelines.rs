@@ -1,0 +1,251 @@
+//! Jobs that run after others, reruns of past slots, and spread.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::SystemTime;
+
+use tenure::job::{Alert, Job, JobInfo, Run, Started, WorkError};
+use tenure::{Client, ErrorKind};
+
+use crate::support::{fail, once};
+use crate::world::{Log, World, second, secs, sleep};
+
+const PERIOD: u64 = 600;
+
+/// Machines that follow schedules, and what they have run and paged.
+struct Fleet {
+    world: World,
+    clients: Vec<Client>,
+    /// The job, its slot and the second of each start.
+    starts: Log<(String, u64, u64)>,
+    pages: Log<String>,
+    started: Vec<Started>,
+}
+
+impl Fleet {
+    fn new(machines: usize) -> Self {
+        let world = World::new(1);
+        let clients = (0..machines).map(|_| world.client()).collect();
+        Self { world, clients, starts: Log::new(), pages: Log::new(), started: Vec::new() }
+    }
+
+    /// Schedules a job that works for `seconds`. It fails while the returned flag is set.
+    fn add(&mut self, name: &str, seconds: u64, options: impl Fn(Job) -> Job) -> Arc<AtomicBool> {
+        let is_broken = Arc::new(AtomicBool::new(false));
+        for client in &self.clients {
+            let (world, starts, pages) = (self.world.clone(), self.starts.clone(), self.pages.clone());
+            let (own_name, is_broken) = (name.to_owned(), is_broken.clone());
+            let job = options(client.job(name).every(secs(PERIOD))).on_change(async move |change: Alert| {
+                pages.begin(format!("{} {}: {}", change.job, change.reason.as_str(), change.cause));
+                Ok::<_, WorkError>(())
+            });
+            let work = async move |run: Run| {
+                starts.begin((own_name, second(run.slot()), second(world.now())));
+                sleep(seconds).await;
+                if is_broken.load(Relaxed) { Err::<(), WorkError>("no luck".into()) } else { Ok(()) }
+            };
+            self.started.push(job.start(work).unwrap());
+        }
+        is_broken
+    }
+
+    fn job(&self, name: &str) -> Job {
+        self.world.client().job(name)
+    }
+
+    async fn info(&self, name: &str) -> JobInfo {
+        self.job(name).info().await.unwrap().unwrap()
+    }
+
+    /// The slot and the second of each of the job's starts.
+    fn starts_of(&self, name: &str) -> Vec<(u64, u64)> {
+        self.starts.all().into_iter().filter(|start| start.0 == name).map(|(_, slot, at)| (slot, at)).collect()
+    }
+
+    /// The pages without their causes.
+    fn pages(&self) -> Vec<String> {
+        self.pages.all().iter().map(|page| page.split(':').next().unwrap().to_owned()).collect()
+    }
+
+    async fn sleep_until(&self, time: u64) {
+        sleep(time - second(self.world.now())).await;
+    }
+
+    fn time(&self, seconds: u64) -> SystemTime {
+        let now = self.world.now();
+        let start =
+            SystemTime::UNIX_EPOCH + secs(now.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs() - second(now));
+        start + secs(seconds)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_job_starts_within_two_seconds_of_its_predecessors_success() {
+    let mut fleet = Fleet::new(3);
+    fleet.add("report", 5, |job| job.after("extract").after("transform"));
+    fleet.add("transform", 20, |job| job.after("extract"));
+    fleet.add("extract", 400, |job| job);
+
+    fleet.sleep_until(PERIOD + 390).await;
+    let waiting = fleet.info("report").await;
+    assert_eq!((waiting.waiting_for.as_deref(), waiting.overdue), (Some("extract"), false));
+    assert!(!fleet.world.client().info("report").await.unwrap().is_locked());
+
+    fleet.sleep_until(2 * PERIOD - 1).await;
+    let [(PERIOD, transform)] = fleet.starts_of("transform")[..] else { panic!("{:?}", fleet.starts.all()) };
+    let [(PERIOD, report)] = fleet.starts_of("report")[..] else { panic!("{:?}", fleet.starts.all()) };
+    assert!((PERIOD + 400..=PERIOD + 402).contains(&transform), "{transform}");
+    assert!((transform + 20..=transform + 22).contains(&report), "{report}");
+    assert_eq!((fleet.info("report").await.waiting_for, fleet.pages()), (None, vec![]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_of_a_failed_predecessor_finishes_the_pipeline() {
+    let mut fleet = Fleet::new(2);
+    let is_broken = fleet.add("extract", 5, |job| job);
+    fleet.add("report", 5, |job| job.after("extract"));
+    is_broken.store(true, Relaxed);
+    fleet.sleep_until(PERIOD + 450).await;
+    assert_eq!((fleet.starts_of("report"), fleet.pages()), (vec![], vec!["extract failed".to_owned()]));
+
+    is_broken.store(false, Relaxed);
+    fleet.job("extract").retry().await.unwrap();
+    sleep(70).await;
+    assert!(matches!(fleet.starts_of("report")[..], [(PERIOD, _)]));
+    assert_eq!(fleet.pages(), ["extract failed", "extract succeeded"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slot_that_is_lost_by_waiting_pages_and_names_the_predecessor() {
+    for (late, lost_at) in [(None, 2 * PERIOD), (Some(secs(100)), PERIOD + 100)] {
+        let mut fleet = Fleet::new(2);
+        fleet.add("extract", 5, |job| job).store(true, Relaxed);
+        fleet.add("report", 5, |job| late.into_iter().fold(job.after("extract"), Job::late));
+        fleet.sleep_until(lost_at - 1).await;
+        assert_eq!(fleet.pages(), ["extract failed"]);
+
+        sleep(60).await;
+        assert_eq!(fleet.pages(), ["extract failed", "report missed"]);
+        assert!(fleet.pages.all()[1].contains("waiting for \"extract\""), "{:?}", fleet.pages.all());
+        assert_eq!(fleet.starts_of("report"), []);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_predecessor_that_does_not_exist_pages_after_five_minutes() {
+    let mut fleet = Fleet::new(1);
+    fleet.add("report", 5, |job| job.after("extrakt"));
+    fleet.sleep_until(PERIOD + 290).await;
+    assert_eq!(fleet.pages(), [""; 0]);
+    sleep(130).await;
+    assert!(fleet.pages.all()[0].contains("\"extrakt\", which is not a job"), "{:?}", fleet.pages.all());
+    assert!(fleet.info("report").await.overdue);
+
+    fleet.job("report").retry().await.unwrap();
+    sleep(10).await;
+    assert_eq!(fleet.pages(), ["report missed", "report succeeded"], "a retry doesn't wait for predecessors");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slot_pairs_with_the_predecessors_latest_slot_even_after_later_failures() {
+    let fleet = Fleet::new(1);
+    let extract = || fleet.job("extract").every(secs(60));
+    let report = || fleet.job("report").every(secs(PERIOD)).after("extract").timeout(secs(5));
+    fleet.sleep_until(PERIOD - 30).await;
+    once(extract()).await.unwrap();
+    fleet.sleep_until(PERIOD).await;
+    assert_eq!(once(report()).await.unwrap_err().kind(), ErrorKind::Timeout);
+
+    once(extract()).await.unwrap();
+    sleep(60).await;
+    fail(extract(), "no luck").await;
+    assert_eq!(once(report()).await.unwrap(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_waiting_jobs_share_one_poll_of_their_predecessor() {
+    let mut fleet = Fleet::new(1);
+    let (client, link) = fleet.world.machine(0);
+    fleet.add("extract", 200, |job| job);
+    fleet.clients = vec![client];
+    for number in 0..20 {
+        fleet.add(&format!("report-{number}"), 1, |job| job.after("extract"));
+    }
+    fleet.sleep_until(PERIOD + 50).await;
+    let before = link.requests();
+    sleep(60).await;
+    assert!(link.requests() - before < 20 * 20, "{}", link.requests() - before);
+    fleet.sleep_until(PERIOD + 203).await;
+    assert_eq!(fleet.starts.all().len(), 21);
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_predecessors_and_spreads_are_refused() {
+    let job = World::new(1).client().job("x").every(secs(PERIOD));
+    for (job, words) in [
+        (job.clone().after("x"), "after itself"),
+        (job.clone().after(""), "invalid name"),
+        (job.spread(secs(60)).late(secs(60)), "shorter spread"),
+    ] {
+        let error = once(job).await.unwrap_err();
+        assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains(words), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rerun_gets_its_slot_and_only_counts_for_that_one() {
+    let mut fleet = Fleet::new(2);
+    let is_broken = fleet.add("extract", 1, |job| job);
+    fleet.add("report", 1, |job| job.after("extract"));
+    fleet.sleep_until(PERIOD + 100).await;
+    is_broken.store(true, Relaxed);
+    fleet.sleep_until(2 * PERIOD + 100).await;
+    is_broken.store(false, Relaxed);
+
+    let run = fleet.job("extract").rerun(fleet.time(PERIOD)).await.unwrap();
+    assert_eq!((run.rerun, second(run.slot)), (true, PERIOD));
+    sleep(100).await;
+    assert_eq!(fleet.starts_of("extract").last().unwrap().0, PERIOD);
+    assert_eq!((fleet.starts_of("report").len(), fleet.pages()), (1, vec!["extract failed".to_owned()]));
+    assert!(fleet.info("extract").await.has_failed());
+
+    fleet.job("extract").rerun(fleet.time(2 * PERIOD)).await.unwrap();
+    sleep(100).await;
+    assert_eq!(fleet.starts_of("report").len(), 2);
+    assert_eq!(fleet.pages(), ["extract failed", "extract succeeded"]);
+    let history = fleet.job("extract").history().await.unwrap().unwrap();
+    let runs: Vec<_> = history.runs.iter().map(|run| (second(run.slot), run.rerun)).collect();
+    assert_eq!(runs, [(2 * PERIOD, true), (PERIOD, true), (2 * PERIOD, false), (PERIOD, false)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rerun_needs_a_past_slot_and_the_error_names_the_nearest() {
+    let mut fleet = Fleet::new(1);
+    fleet.add("x", 1, |job| job);
+    fleet.sleep_until(2 * PERIOD + 10).await;
+    for time in [PERIOD + 1, 3 * PERIOD] {
+        let error = fleet.job("x").rerun(fleet.time(time)).await.unwrap_err();
+        assert!(error.to_string().contains("2025-01-01T00:10:00Z and 2025-01-01T00:20:00Z"), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_spread_delays_each_job_by_its_own_fixed_offset() {
+    let mut fleet = Fleet::new(2);
+    let names = ["a", "b", "c", "d"];
+    for name in names {
+        fleet.add(name, 1, |job| job.spread(secs(3_600)));
+    }
+    fleet.sleep_until(3 * PERIOD - 1).await;
+
+    let mut offsets = BTreeSet::new();
+    for name in names {
+        let [(PERIOD, first), (_, second)] = fleet.starts_of(name)[..] else { panic!("{:?}", fleet.starts.all()) };
+        assert_eq!(second - first, PERIOD);
+        assert_eq!(fleet.info(name).await.spread.as_secs(), first - PERIOD);
+        offsets.insert(first - PERIOD);
+    }
+    assert!(offsets.len() == names.len() && offsets.last() < Some(&(PERIOD / 2)), "{offsets:?}");
+    assert_eq!(fleet.pages(), [""; 0]);
+}
