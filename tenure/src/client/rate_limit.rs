@@ -15,6 +15,9 @@ use crate::client::lock::{Lock, LockBuilder};
 use crate::client::wait::Wait;
 use crate::hold::terms::{Renewal, TTL};
 
+/// A grant has to arrive within its window, so the shortest one allows for a slow store.
+const WINDOW: (Duration, Duration) = (Duration::from_secs(1), TTL.1);
+
 /// A limit on calls that all machines share. See [`Client::rate_limit`].
 ///
 /// It's cheap to clone.
@@ -52,7 +55,7 @@ impl Client {
     /// rolling deployment: each call takes `cost / limit` of the capacity for its own caller's window.
     ///
     /// The store keeps one entry per call, so the limit can be at most 10,000, or 1,000 on etcd and 100 on Kubernetes. The
-    /// window must be between 10 ms and 7 days. A rate limit uses the client's `queue_ttl` and `op_timeout`, and ignores
+    /// window must be between a second and 7 days. A rate limit uses the client's `queue_ttl` and `op_timeout`, and ignores
     /// its other options and its owner.
     ///
     /// ```
@@ -120,7 +123,8 @@ impl RateLimit {
 
     /// Waits until a call with this `cost` is admitted.
     ///
-    /// Callers are admitted in order, so cheap calls can't starve an expensive one.
+    /// Callers are admitted in order, so cheap calls can't starve an expensive one. If the limit is the highest that the store
+    /// allows, that leaves no room to queue there, and the order only holds within each client.
     ///
     /// # Errors
     ///
@@ -165,7 +169,7 @@ impl RateLimit {
                 "the rate limit {name:?} can never admit a call that costs {cost}. Use a cost from 1 to its limit of {limit}"
             )));
         }
-        check_range("window", window, TTL)?;
+        check_range("window", window, WINDOW)?;
         self.semaphore.clone().permits(cost).build()
     }
 }

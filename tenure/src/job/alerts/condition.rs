@@ -7,7 +7,7 @@ use super::alert::Alert;
 use crate::base::key::Key;
 use crate::client::info::to_system_time;
 use crate::job::rules::Rules;
-use crate::job::stored::gaps::Gaps;
+use crate::job::stored::gaps::{Gap, GapReason, Gaps};
 use crate::job::stored::info::{Observed, RunInfo, RunResult};
 use crate::job::stored::pages::Pages;
 use crate::job::stored::state::State;
@@ -97,6 +97,12 @@ fn runs_up_to(latest: Option<RunInfo>, pages: &Pages) -> Vec<RunInfo> {
 fn latest_miss(key: &Key, attempts: u32, state: &State, mut gaps: Gaps, now: Micros) -> Option<Alert> {
     gaps.drop_after(now + MAX_SKEW.as_micros() as Micros);
     let gaps = gaps.into_list(state.run.as_ref());
-    let mut since_success = gaps.iter().filter(|gap| Some(micros(gap.last)) > state.success);
-    since_success.find_map(|gap| Alert::of_gap(key, attempts, gap))
+    let follows_success = |gap: &&Gap| {
+        let last = Some(micros(gap.last));
+        // A slot that came due during that run, and then waited for a predecessor in vain, was lost after the success.
+        let was_lost_later =
+            gap.reason == GapReason::NotStarted && state.success_slot.is_some() && last > state.success_slot;
+        last > state.success || was_lost_later
+    };
+    gaps.iter().filter(follows_success).find_map(|gap| Alert::of_gap(key, attempts, gap))
 }

@@ -13,6 +13,7 @@ use crate::job::stored::outage::repeat_in_outage;
 use crate::job::stored::run_record::{MAX_RETRIES, RunRecord};
 use crate::job::stored::state::State;
 use crate::job::stored::wake;
+use crate::job::time::clock::Clock;
 
 /// How long to retry writing the flag while the store fails.
 const RETRY_WRITE_FOR: Duration = Duration::from_secs(10);
@@ -39,17 +40,19 @@ pub(in crate::job) async fn retry(client: &Client, key: &Key, required_fence: Op
         )));
     }
 
+    let now = Clock::recent_or_own(client, key).await.now();
     // Our write has no effect if it loses a race, so each round checks `stored` and rewrites a missing flag.
     for _ in 0..MAX_ROUNDS {
         // A new attempt may also have consumed the flag, for example while we were repeating a write whose reply was
         // lost. In that case we must not set it again.
         let has_new_attempt_begun = stored.run.as_ref().map(RunRecord::id) != latest_id;
-        if stored.retry || has_new_attempt_begun {
+        let has_our_flag = stored.retry && stored.retry_at >= Some(now);
+        if has_our_flag || has_new_attempt_begun {
             wake::announce(client, key).await;
             return Ok(());
         }
 
-        let with_flag = State { retry: true, ..stored };
+        let with_flag = State { retry: true, retry_at: Some(now), ..stored };
         stored = repeat_in_outage(client, RETRY_WRITE_FOR, || with_flag.clone().write_revision(client, key)).await?;
     }
     Err(contended(key))

@@ -155,6 +155,11 @@ fn check_rerun(key: &Key, state: &State, slot: Micros, now: Micros) -> Result<()
         )));
     }
 
+    if slot == latest && state.timetable.next <= latest {
+        return Err(invalid(format!(
+            "the latest slot of the job {key:?} hasn't started, and a rerun wouldn't replace its run: retry the job instead"
+        )));
+    }
     if state.retry || state.next_attempt(now).is_some() {
         return Err(invalid(format!(
             "the job {key:?} is waiting for another attempt at its latest slot: rerun it after that attempt"

@@ -156,11 +156,17 @@ fn state_with(slot: &Slot, run: &RunRecord, stored: &State) -> State {
     let keeps_rerun = run.rerun.is_none() && stored.rerun_at(run.started).is_some();
     // We hold the lock, so an attempt that may still be working has lost it.
     let interrupted = stored.run.as_ref().filter(|previous| previous.may_still_work());
+    let previous_failure = match &stored.run {
+        Some(previous) if previous.rerun.is_some() => stored.previous_failure.clone(),
+        Some(previous) => previous.failure(),
+        None => None,
+    };
     State {
         timetable,
         run: Some(run.clone()),
         success: stored.success,
-        previous_failure: stored.run.as_ref().and_then(RunRecord::failure).or_else(|| stored.previous_failure.clone()),
+        success_slot: stored.success_slot,
+        previous_failure,
         trigger: if keeps_trigger { stored.trigger } else { None },
         rerun: if keeps_rerun { stored.rerun } else { None },
         stopped: stored.stopped.clone(),

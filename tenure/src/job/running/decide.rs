@@ -94,7 +94,7 @@ impl NextAttempt {
 
     /// Whether this starts its slot, and no operator has asked for that. Only such an attempt waits for other jobs.
     pub(super) fn is_regular_start(&self, state: &State) -> bool {
-        self.attempt == 1 && matches!(self.kind, Kind::Scheduled { .. }) && !state.retry
+        self.attempt == 1 && matches!(self.kind, Kind::Scheduled { .. }) && !state.has_retry_for(self.slot)
     }
 }
 
@@ -139,7 +139,7 @@ fn for_slot(rules: &Rules, Seen { state, period, .. }: &Seen<'_>, now: Micros) -
     }
 
     let attempt = run.attempt.saturating_add(1);
-    let Some(skip) = why_finished(rules, run, slot) else { return start_unless_late(run.slot, attempt) };
+    let Some(skip) = why_finished(rules, state, run, slot) else { return start_unless_late(run.slot, attempt) };
     // Only an operator's retry can start the job now. It repeats the latest run, unless that belongs to a later period.
     // Don't test `run.slot == slot`: after a schedule change, the run's slot may be anywhere in the current period.
     if state.retry && run.slot < period.end {
@@ -149,10 +149,10 @@ fn for_slot(rules: &Rules, Seen { state, period, .. }: &Seen<'_>, now: Micros) -
 }
 
 /// Why the slot gets no further attempt without a retry. `run` is the latest attempt, at this slot or at a later one.
-fn why_finished(rules: &Rules, run: &RunRecord, slot: Micros) -> Option<Skip> {
+fn why_finished(rules: &Rules, state: &State, run: &RunRecord, slot: Micros) -> Option<Skip> {
     match run.kind {
         _ if run.slot > slot => Some(Skip::Superseded),
-        _ if run.has_succeeded() => Some(Skip::Done),
+        _ if run.has_succeeded() && state.previous_failure.is_none() => Some(Skip::Done),
         Kind::Scheduled { .. } if run.attempt < rules.attempts => None,
         Kind::Scheduled { .. } | Kind::Last { .. } | Kind::Triggered { .. } => Some(Skip::NoAttemptsLeft),
     }

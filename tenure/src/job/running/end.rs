@@ -75,12 +75,16 @@ impl Ending<'_> {
         }
         self.add_markers(&mut run, &mut state).await;
         state.run = Some(run.clone());
-        if !run.has_succeeded() {
-            state.previous_failure = None;
-        } else if !self.reruns_earlier_slot() {
-            state.previous_failure = None;
+        if run.has_succeeded() {
+            state.success_slot = state.success_slot.max(Some(run.shown_numbers().slot));
+        }
+        let is_success_of_job = run.has_succeeded() && !self.reruns_earlier_slot();
+        if is_success_of_job {
             state.success = run.ended();
             state.retry = false;
+        }
+        if is_success_of_job || run.rerun.is_none() {
+            state.previous_failure = None;
         }
 
         // An end is a higher step than its start, so this state is newer than `begun` at any revision. With revision 0, a

@@ -38,7 +38,10 @@ async fn check(slot: &Slot, job: &Key) -> Result<Option<Blocker>> {
         Ok(Some(state)) => state,
         Ok(None) => return Ok(Some(Blocker::faulty(job, None, "is not a job in this store"))),
         // This error would be mistaken for one of our own job.
-        Err(error) if is_unreadable(&error) => return Ok(Some(Blocker::faulty(job, None, "cannot be read"))),
+        Err(error) if is_unreadable(&error) => {
+            // We don't know its version, so any other reader's copy would look like a change.
+            return Ok(Some(Blocker { version: u128::MAX, ..Blocker::faulty(job, None, "cannot be read") }));
+        }
         Err(error) => return Err(error),
     };
     let Some(schedule) = Schedule::from_stored(&state.timetable.schedule) else {
@@ -47,12 +50,11 @@ async fn check(slot: &Slot, job: &Key) -> Result<Option<Blocker>> {
     };
 
     let required = schedule.slot_at(slot.at)?;
-    if state.run.as_ref().is_some_and(|run| covers(&state, run, required)) {
+    if state.success_slot >= Some(required) || state.run.as_ref().is_some_and(|run| covers(&state, run, required)) {
         return Ok(None);
     }
-    // No success ends before its slot, but the state doesn't have the end of every rerun.
-    let may_be_in_history = state.success >= Some(required) || state.run.as_ref().is_some_and(RunRecord::is_triggered);
-    if may_be_in_history {
+    // Earlier releases drop `success_slot`. No success ends before its slot, so its end can still rule the history out.
+    if state.success >= Some(required) {
         let mut runs: Vec<RunRecord> = Pages::read(client, job, ReadFor::Decision).await?.records().collect();
         mark_reruns(client, job, &mut runs, ReadFor::Decision).await?;
         if runs.iter().any(|run| covers(&state, run, required)) {

@@ -34,12 +34,18 @@ pub(in crate::job) struct State {
     pub(in crate::job) timetable: Timetable,
     pub(in crate::job) run: Option<RunRecord>,
     pub(in crate::job) success: Option<Micros>,
+    /// The latest slot that has succeeded, as users see it. `success` is when the latest success ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::job) success_slot: Option<Micros>,
     /// Why the attempt before `run` failed. This lasts until `run` ends, or beyond that if it reruns an earlier slot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::job) previous_failure: Option<String>,
     /// Whether an operator has allowed one more attempt. The next attempt to start consumes it.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub(in crate::job) retry: bool,
+    /// When the operator did so, if that's known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::job) retry_at: Option<Micros>,
     /// Until this time, a scheduler may start one run outside the schedule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::job) trigger: Option<Micros>,
@@ -184,6 +190,11 @@ impl State {
         self.rerun.filter(|request| now < request.until).map(|request| request.slot)
     }
 
+    /// Whether a retry is pending that wasn't meant for an earlier slot.
+    pub(in crate::job) fn has_retry_for(&self, slot: Micros) -> bool {
+        self.retry && self.retry_at.is_none_or(|at| at >= slot)
+    }
+
     pub(in crate::job) fn is_waiting_at(&self, now: Micros) -> bool {
         self.timetable.waiting.as_ref().is_some_and(|waiting| now < waiting.until)
     }
@@ -241,7 +252,7 @@ impl State {
             run.app = None;
             return true;
         }
-        if self.timetable.waiting.take().is_some() {
+        if self.timetable.waiting.take().is_some() || self.success_slot.take().is_some() {
             return true;
         }
         if self.stopped.len() > 1 {
