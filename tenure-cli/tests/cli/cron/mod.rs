@@ -22,6 +22,7 @@ mod names;
 mod once;
 mod other_apps;
 mod output;
+mod pipelines;
 mod placeholders;
 mod placement;
 mod recipes;

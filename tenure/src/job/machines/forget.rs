@@ -8,6 +8,7 @@ use super::roster::Roster;
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
 use crate::client::client::Client;
+use crate::job::operator::bulk::{concurrently, forget_all};
 use crate::job::operator::forget::forget;
 use crate::job::stored::companion::ReadFor;
 use crate::job::stored::forgotten;
@@ -68,21 +69,29 @@ pub(super) async fn jobs_of_running(client: &Client, daemons: &[Listed]) -> Resu
 
 /// Deletes the jobs that are neither paused nor running, and records what became of each.
 pub(super) async fn delete_jobs(client: &Client, names: &BTreeSet<String>, done: &mut ForgottenMachine) -> Result<()> {
-    for name in names {
-        let Ok(key) = Key::new(name.as_str()) else { continue };
-        match find_job(client, &key).await {
+    let keys: Vec<Key> = names.iter().filter_map(|name| Key::new(name.as_str()).ok()).collect();
+    let findings = concurrently(&keys, |key| find_job(client, key)).await;
+    let mut idle = Vec::new();
+    for (key, found) in keys.iter().zip(findings) {
+        match found {
             Ok(Found::Nothing) => {}
-            Ok(Found::Idle) => {
-                forget(client, &key).await?;
-                done.deleted_jobs.push(name.clone());
-            }
-            Ok(Found::PausedOrRunning) => done.kept_jobs.push(name.clone()),
+            Ok(Found::Idle) => idle.push(key.clone()),
+            Ok(Found::PausedOrRunning) => done.kept_jobs.push(key.as_str().to_owned()),
             // A damaged job may be paused too.
-            Err(error) if is_unreadable(&error) => done.kept_jobs.push(name.clone()),
+            Err(error) if is_unreadable(&error) => done.kept_jobs.push(key.as_str().to_owned()),
             Err(error) => return Err(error),
         }
     }
-    Ok(())
+
+    let results = match &idle[..] {
+        [] => Vec::new(),
+        // Unlike `forget_all`, this doesn't wake the schedulers of all other jobs.
+        [only] => vec![forget(client, only).await],
+        several => forget_all(client, several).await,
+    };
+    let deleted = idle.iter().zip(&results).filter(|(_, result)| result.is_ok());
+    done.deleted_jobs.extend(deleted.map(|(key, _)| key.as_str().to_owned()));
+    results.into_iter().collect()
 }
 
 enum Found {

@@ -80,7 +80,10 @@ pub async fn forget_all(client: &Client, jobs: &[Key]) -> Vec<Result<()>> {
     deleted.into_iter().map(result).collect()
 }
 
-async fn concurrently<'a, F: Future>(jobs: &'a [Key], change: impl Fn(&'a Key) -> F) -> Vec<F::Output> {
+pub(in crate::job) async fn concurrently<'a, F: Future>(
+    jobs: &'a [Key],
+    change: impl Fn(&'a Key) -> F,
+) -> Vec<F::Output> {
     let mut changes = Vec::new();
     for (index, job) in jobs.iter().enumerate() {
         let change = change(job);
