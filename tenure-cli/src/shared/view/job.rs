@@ -230,7 +230,8 @@ pub(crate) fn newer_runs(gap: &Gap, runs: &[RunInfo]) -> usize {
 /// Parses a slot as the history prints it.
 pub(crate) fn parse_slot(text: &str) -> Result<SystemTime, String> {
     let advice = "Write it as in `tenure jobs history`, such as 2026-03-29T00:30:00Z, or with an offset such as +01:00";
-    text.trim().parse::<Timestamp>().map(SystemTime::from).map_err(|_| format!("this is not an exact time. {advice}"))
+    let time = text.trim().parse::<Timestamp>().ok().and_then(|time| SystemTime::try_from(time).ok());
+    time.ok_or_else(|| format!("this is not an exact time. {advice}"))
 }
 
 /// The first slot that an overdue job hasn't started.
