@@ -28,6 +28,8 @@ pub struct RequestId([u8; 16]);
 impl RequestId {
     /// The bit offset of the attempt counter, which occupies the first four bytes.
     const ATTEMPT_SHIFT: u32 = 96;
+    /// The bits of a [broadcast](Self::broadcast) above its topic.
+    const BROADCAST: u128 = u64::from_be_bytes(*b"everyone") as u128;
 
     /// Creates an ID from 128 bits, which must come from an unpredictable random source.
     pub const fn new(bits: u128) -> Self {
@@ -37,6 +39,16 @@ impl RequestId {
     /// Returns the ID's 16 bytes.
     pub const fn as_bytes(&self) -> &[u8; 16] {
         &self.0
+    }
+
+    /// Returns an ID that belongs to no request. A notification with this ID has no inbox, and is meant for every process
+    /// that watches the ID. Redis, Postgres and the memory store deliver it, and the others drop it.
+    pub(crate) const fn broadcast(topic: u32) -> Self {
+        Self::new(Self::BROADCAST << u32::BITS | topic as u128)
+    }
+
+    pub(crate) const fn is_broadcast(self) -> bool {
+        self.bits() >> u32::BITS == Self::BROADCAST
     }
 
     /// Returns the ID for a later attempt at the same request.

@@ -24,6 +24,10 @@ impl JobWatches {
         watch
     }
 
+    pub(crate) fn has_waiters(&self, job: &Key) -> bool {
+        self.0.lock().get(job).is_some_and(|watch| watch.strong_count() > 0)
+    }
+
     /// Passes a state that was read for any other reason on to the job's waiters.
     pub(crate) fn publish(&self, job: &Key, state: Option<&Note>) {
         let watch = self.0.lock().get(job).and_then(Weak::upgrade);

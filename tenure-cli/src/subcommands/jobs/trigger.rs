@@ -16,7 +16,9 @@ use crate::shared::output::Output;
 use crate::shared::view::job::{RunJson, parse_slot};
 use crate::shared::{clock, duration};
 
-const POLL: Duration = Duration::from_millis(500);
+/// The interval between reads of the run doubles from the first to the longest.
+const FIRST_POLL: Duration = Duration::from_millis(10);
+const LONGEST_POLL: Duration = Duration::from_millis(500);
 /// An attempt that has lost its lock in an outage keeps trying to record its result for this long.
 const LATE_RESULT: Duration = Duration::from_secs(30);
 /// The exit code for a failed run that has none of its own, such as a library job's.
@@ -105,6 +107,7 @@ async fn until_ended(client: &Client, name: &str, mut run: RunInfo, out: Output)
 
     let mut is_in_outage = false;
     let mut give_up_at = None;
+    let mut pause = FIRST_POLL;
     loop {
         match read_run_again(client, name, &run).await {
             Ok(Some(current)) => {
@@ -134,7 +137,8 @@ async fn until_ended(client: &Client, name: &str, mut run: RunInfo, out: Output)
             (RunResult::Interrupted, Some(time)) if is_in_outage || clock::now() < time => {}
             _ => return Ok(run),
         }
-        clock::sleep(POLL).await;
+        clock::sleep(pause).await;
+        pause = (pause * 2).min(LONGEST_POLL);
     }
 }
 

@@ -1,7 +1,7 @@
 //! An operator's trigger asks one of the job's schedulers to start a run outside the schedule.
 //!
-//! The request is the `trigger` or the `rerun` field of the job's state. It holds an expiry time, so a caller that dies can't cause an
-//! unexpected run later.
+//! The request is the `trigger` or the `rerun` field of the job's state. It holds an expiry time, so a caller that dies
+//! can't cause an unexpected run later.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::job::stored::info::RunInfo;
 use crate::job::stored::notes::{MAX_ROUNDS, contended};
 use crate::job::stored::pause::Pause;
 use crate::job::stored::state::{RerunRequest, State};
-use crate::job::stored::{holder, wake};
+use crate::job::stored::{bell, holder, wake};
 use crate::job::time::clock::{Clock, MAX_SKEW, timestamp};
 use crate::job::time::schedule::Schedule;
 use crate::record::Micros;
@@ -24,7 +24,9 @@ use crate::store::WallClock;
 
 /// How long the caller waits for a machine to start the run.
 const WAIT_FOR_MACHINE: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(200);
+/// The interval between the caller's reads starts short, because a machine that hears the bell starts at once.
+const FIRST_POLL: Duration = Duration::from_millis(10);
+const LONGEST_POLL: Duration = Duration::from_millis(200);
 
 /// The run that an operator asks for.
 #[derive(Clone, Copy, Debug)]
@@ -88,6 +90,7 @@ pub(in crate::job) async fn trigger(client: &Client, key: &Key, trigger: Trigger
     let expires_at = clock.now() + (WAIT_FOR_MACHINE + skew).as_micros() as Micros;
 
     let mut announce_error = None;
+    let mut pause = FIRST_POLL;
     while store.env.now() < give_up_at {
         // A later caller may have replaced our trigger with one that expires later. That trigger starts a run too, so
         // it counts as ours.
@@ -103,9 +106,11 @@ pub(in crate::job) async fn trigger(client: &Client, key: &Key, trigger: Trigger
             trigger.set_expiry(&mut state, Some(expires_at));
             state.write_revision(client, key).await?;
             announce_error = wake::try_announce(client, key).await.err();
+            bell::ring(client, key).await;
         }
 
-        store.env.sleep(POLL).await;
+        store.env.sleep(pause).await;
+        pause = (pause * 2).min(LONGEST_POLL);
         state = State::read_existing(client, key).await?;
     }
 

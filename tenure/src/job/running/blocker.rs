@@ -2,6 +2,7 @@
 //! [caught up](super::catch_up).
 
 use std::future::pending;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::obstacle::Obstacle;
@@ -9,13 +10,16 @@ use super::slot::Slot;
 use crate::base::env::Moment;
 use crate::base::error::Result;
 use crate::base::key::Key;
+use crate::client::client::Client;
 use crate::job::plan::Plan;
+use crate::job::stored::bell::Bell;
 use crate::job::stored::companion::{Part, try_write_history};
 use crate::job::stored::gaps::{Entry, GapReason, Gaps};
 use crate::job::stored::notes::poll_note;
 use crate::job::stored::state::{State, Waiting};
 use crate::job::stored::wake::MAX_SLEEP;
 use crate::record::{Micros, micros};
+use crate::store::NoteWatch;
 
 /// How often a client reads a blocker that is running, however many of its jobs wait for it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,9 +28,24 @@ const SHOWN_FOR: Duration = Duration::from_secs(300);
 /// The minimum interval between such confirmations.
 const CONFIRM_AFTER: Duration = Duration::from_secs(120);
 
-#[derive(Clone, Debug)]
-pub(super) struct Blocker {
+/// A job whose changes we hear of. Create this before reading the job's state, or a change in between would be missed.
+#[derive(Debug)]
+pub(super) struct Watched {
     pub(super) job: Key,
+    /// Gets the states that this client reads or writes.
+    states: Arc<NoteWatch>,
+    bell: Bell,
+}
+
+impl Watched {
+    pub(super) fn new(client: &Client, job: &Key) -> Self {
+        Self { job: job.clone(), states: client.core.store.job_watches.of(job), bell: Bell::of(client, job) }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Blocker {
+    pub(super) watched: Watched,
     /// The version of its state when we read it.
     pub(super) version: u128,
     /// Whether it's running, or about to start.
@@ -38,18 +57,22 @@ pub(super) struct Blocker {
 }
 
 impl Blocker {
-    pub(super) fn new(job: &Key, state: &State, is_active: bool) -> Self {
-        Self { job: job.clone(), version: state.version(), is_active, check_in: MAX_SLEEP, fault: None }
+    pub(super) fn new(watched: Watched, state: &State, is_active: bool) -> Self {
+        Self { watched, version: state.version(), is_active, check_in: MAX_SLEEP, fault: None }
     }
 
     /// `fault` continues the phrase "it was waiting for JOB, which".
-    pub(super) fn faulty(job: &Key, state: Option<&State>, fault: &'static str) -> Self {
-        Self { fault: Some(fault), ..Self::new(job, state.unwrap_or(&State::default()), false) }
+    pub(super) fn faulty(watched: Watched, state: Option<&State>, fault: &'static str) -> Self {
+        Self { fault: Some(fault), ..Self::new(watched, state.unwrap_or(&State::default()), false) }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.watched.job.as_str()
     }
 
     /// The cause of the slot's gap, should it be missed.
     fn cause(&self) -> String {
-        format!("it was waiting for {:?}, which {}", self.job, self.fault.unwrap_or("had not succeeded"))
+        format!("it was waiting for {:?}, which {}", self.watched.job, self.fault.unwrap_or("had not succeeded"))
     }
 
     /// A fault makes the slot count as missed after a few minutes, like any other obstacle that started at `since`.
@@ -64,24 +87,25 @@ impl Blocker {
         self.check_in.min(slot.time_left() + Duration::from_millis(1))
     }
 
-    /// Waits until the client has read a later state of the blocker. This only polls while the blocker is active, and
-    /// otherwise relies on the client's other reads, such as those of the blocker's own scheduler.
+    /// Waits until the blocker's bell rings, or the client has read a later state of it. This only polls while the blocker
+    /// is active, and otherwise relies on the client's other reads, such as those of the blocker's own scheduler.
     ///
     /// This is cancel safe.
-    pub(super) async fn until_changed(&self, plan: &Plan) {
+    pub(super) async fn until_changed(&mut self, plan: &Plan) {
         let client = &plan.client;
-        let watch = client.core.store.job_watches.of(&self.job);
+        let Watched { job, states, bell } = &mut self.watched;
         let poll = async {
             if !self.is_active {
                 pending::<!>().await;
             }
-            watch.keep_reading(plan.env(), POLL_INTERVAL, Duration::ZERO, || poll_note(client, &self.job)).await
+            states.keep_reading(plan.env(), POLL_INTERVAL, Duration::ZERO, || poll_note(client, job)).await
         };
 
-        let mut latest = watch.subscribe();
+        let mut latest = states.subscribe();
         tokio::select! {
             biased;
             _ = latest.wait_for(|note| note.as_ref().is_some_and(|note| note.version > self.version)) => {}
+            () = bell.until_rung() => {}
             never = poll => never,
         }
     }
@@ -95,7 +119,7 @@ impl Blocker {
         }
         let last_start = rules.last_start(&slot.period());
         let until: Micros = last_start.min(slot.clock.now() + micros(SHOWN_FOR));
-        let stored = state.timetable.waiting.as_ref().filter(|stored| stored.job == self.job.as_str());
+        let stored = state.timetable.waiting.as_ref().filter(|stored| stored.job == self.name());
         let is_recent =
             |stored: &Waiting| stored.until > slot.clock.now() && stored.until + micros(CONFIRM_AFTER) > until;
         if stored.is_some_and(|stored| stored.until == last_start || (until < last_start && is_recent(stored))) {
@@ -108,7 +132,7 @@ impl Blocker {
 
         let mut state = state.clone();
         let timetable = &mut state.timetable;
-        timetable.waiting = Some(Waiting { job: self.job.as_str().to_owned(), until });
+        timetable.waiting = Some(Waiting { job: self.name().to_owned(), until });
         let has_lost_a_slot = timetable.next < slot.at;
         if !has_lost_a_slot && self.fault.is_none() {
             timetable.overdue = timetable.overdue.max(until);

@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::blocker::Blocker;
+use super::blocker::{Blocker, Watched};
 use super::slot::Slot;
 use crate::base::error::Result;
 use crate::base::key::Key;
@@ -179,6 +179,7 @@ impl Drop for Place {
 /// Returns the `job` if its earlier slot still holds ours back.
 async fn check(slot: &Slot, job: &Key, their_slot: Micros) -> Result<Option<Blocker>> {
     let client = &slot.plan.client;
+    let watched = Watched::new(client, job);
     let state = match State::read(client, job).await {
         Ok(Some(state)) => state,
         Err(error) if !is_unreadable(&error) => return Err(error),
@@ -186,13 +187,13 @@ async fn check(slot: &Slot, job: &Key, their_slot: Micros) -> Result<Option<Bloc
     };
     let Some(run) = state.run.as_ref().filter(|run| run.slot >= their_slot) else {
         // Its scheduler reads the state when it starts, which wakes us.
-        return Ok(Some(Blocker::new(job, &state, false)));
+        return Ok(Some(Blocker::new(watched, &state, false)));
     };
 
     let head_start_left = slot.clock.until(run.started + (slot.at - their_slot));
     if head_start_left.is_zero() || run.has_ended() || !is_running(client, job, run).await? {
         return Ok(None);
     }
-    let blocker = Blocker::new(job, &state, true);
+    let blocker = Blocker::new(watched, &state, true);
     Ok(Some(Blocker { check_in: blocker.check_in.min(head_start_left), ..blocker }))
 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::blocker::Blocker;
+use super::blocker::{Blocker, Watched};
 use super::slot::Slot;
 use crate::base::error::Result;
 use crate::base::key::Key;
@@ -34,19 +34,20 @@ pub(super) async fn first_unfinished(slot: &Slot) -> Result<Option<Blocker>> {
 
 async fn check(slot: &Slot, job: &Key) -> Result<Option<Blocker>> {
     let client = &slot.plan.client;
+    let watched = Watched::new(client, job);
     let state = match State::read(client, job).await {
         Ok(Some(state)) => state,
-        Ok(None) => return Ok(Some(Blocker::faulty(job, None, "is not a job in this store"))),
+        Ok(None) => return Ok(Some(Blocker::faulty(watched, None, "is not a job in this store"))),
         // This error would be mistaken for one of our own job.
         Err(error) if is_unreadable(&error) => {
             // We don't know its version, so any other reader's copy would look like a change.
-            return Ok(Some(Blocker { version: u128::MAX, ..Blocker::faulty(job, None, "cannot be read") }));
+            return Ok(Some(Blocker { version: u128::MAX, ..Blocker::faulty(watched, None, "cannot be read") }));
         }
         Err(error) => return Err(error),
     };
     let Some(schedule) = Schedule::from_stored(&state.timetable.schedule) else {
         let fault = "has a schedule that this program cannot read. It may need tenure's `calendar` feature";
-        return Ok(Some(Blocker::faulty(job, Some(&state), fault)));
+        return Ok(Some(Blocker::faulty(watched, Some(&state), fault)));
     };
 
     let required = schedule.slot_at(slot.at)?;
@@ -65,9 +66,9 @@ async fn check(slot: &Slot, job: &Key) -> Result<Option<Blocker>> {
     if let Some(run) = &state.run
         && is_running(client, job, run).await?
     {
-        return Ok(Some(Blocker::new(job, &state, true)));
+        return Ok(Some(Blocker::new(watched, &state, true)));
     }
-    Ok(Some(before_start(slot, job, &state)))
+    Ok(Some(before_start(slot, watched, &state)))
 }
 
 /// Whether `run` is a success for the `required` slot or a later one.
@@ -77,12 +78,12 @@ fn covers(state: &State, run: &RunRecord, required: Micros) -> bool {
 }
 
 /// Describes a predecessor that isn't running.
-fn before_start(slot: &Slot, job: &Key, state: &State) -> Blocker {
+fn before_start(slot: &Slot, watched: Watched, state: &State) -> Blocker {
     let now = slot.clock.now();
     let timetable = &state.timetable;
     let starts_at = state.next_attempt(now).unwrap_or(timetable.next + timetable.spread);
     let is_starting = (starts_at..starts_at + micros(TIME_TO_START)).contains(&now) && !state.is_waiting_at(now);
-    let mut blocker = Blocker::new(job, state, is_starting);
+    let mut blocker = Blocker::new(watched, state, is_starting);
     if is_starting {
         blocker.check_in = TIME_TO_START;
     } else if now < starts_at {

@@ -19,6 +19,7 @@ use super::trouble::Trouble;
 use crate::base::env::Moment;
 use crate::base::error::{Error, Result};
 use crate::job::plan::Plan;
+use crate::job::stored::bell::Bell;
 use crate::job::stored::companion::hash;
 use crate::job::stored::gaps::GapReason;
 use crate::job::stored::source::Source;
@@ -162,20 +163,22 @@ impl Scheduler {
     /// Sleeps for `time`, or until the job or its blocker is changed, or its server has restarted.
     async fn sleep(&mut self, time: Duration, on_failure: OnFailure) {
         let end = self.plan.env().now() + time;
-        let blocker = self.blocker.take();
+        let mut blocker = self.blocker.take();
         loop {
             let plan = &*self.plan;
             let until_blocker_changes = async {
-                match &blocker {
+                match &mut blocker {
                     Some(blocker) => Box::pin(blocker.until_changed(plan)).await,
                     None => pending().await,
                 }
             };
+            let until_rung = async { Bell::of(&plan.client, &plan.key).until_rung().await };
             tokio::select! {
                 biased;
                 () = self.sleeper.sleep(&plan.client, &plan.key, end - plan.env().now(), on_failure) => {}
                 () = self.reader.backup.until_restart(plan) => {}
                 () = until_blocker_changes => {}
+                () = until_rung => {}
             }
             // The next read stores a forgotten job again. Don't hurry that, as the operator may be about to stop us.
             if !self.was_just_forgotten().await {
@@ -438,6 +441,10 @@ impl Scheduler {
             Launch::Succeeded => {
                 self.count_attempt(slot);
                 self.finish_slot(slot, Skip::Done);
+                // Another process has made a daemon's attempt, so the jobs that wait for it learn of it from our next read.
+                if self.mode == Mode::Daemon && self.plan.client.core.store.job_watches.has_waiters(&self.plan.key) {
+                    self.next_sleep = Duration::ZERO;
+                }
             }
             Launch::Failed => {
                 self.count_attempt(slot);

@@ -8,6 +8,7 @@ use super::begin::{Beginning, begin};
 use super::slot::{Skipped, Slot};
 use crate::base::error::Error;
 use crate::client::guard::Guard;
+use crate::job::stored::bell;
 use crate::job::stored::logs::{Log, LogWriter};
 
 /// Recording a result can't be given up before this. The signal that killed a command may arrive a second time.
@@ -90,6 +91,10 @@ pub async fn attempt<W: Work>(slot: &mut Slot, guard: &Guard, work: &mut W) -> R
         Some(was_held) => matches!(attempt.record_end_of_leftovers(&end, was_held).await, Ok(true)),
         None => record(&mut attempt, &end, work).await,
     };
+
+    if is_stored && end.error.is_none() && attempt.may_be_unexpected() {
+        bell::ring(&slot.plan.client, &slot.plan.key).await;
+    }
 
     // Without output of its own, an attempt still deletes that of earlier ones. If this fails, the next one tries again.
     let mut log_error = None;

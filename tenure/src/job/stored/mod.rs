@@ -4,11 +4,12 @@
 //! `companion.rs` and `kept.rs` provide access to the other notes, which are defined in `pages.rs`, `gaps.rs`,
 //! `logs.rs`, `pause.rs`, `reruns.rs`, `source.rs`, `conflict.rs`, `forgotten.rs` and `wake.rs` (the list of recently changed jobs).
 //! `holder.rs` reads the job's lock, and `info.rs`, `batch.rs`, `misses.rs` and `history.rs` read jobs for display.
-//! `notes.rs` makes the requests, and `outage.rs` retries them.
+//! `notes.rs` makes the requests, and `outage.rs` retries them. `bell.rs` notifies other processes of a change.
 //!
 //! This module depends on `time`.
 
 mod batch;
+pub(super) mod bell;
 pub(super) mod companion;
 pub(super) mod conflict;
 pub(super) mod forgotten;

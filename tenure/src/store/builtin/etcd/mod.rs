@@ -274,6 +274,9 @@ impl Store for Etcd {
     }
 
     async fn notify(&self, _key: &Key, notification: Notification) {
+        if notification.inbox.is_empty() {
+            return;
+        }
         // Notifications are best effort, so errors are ignored.
         let connection = self.connection();
         let Ok(lease) = connection.new_lease(NOTIFICATION_TTL).await else { return };

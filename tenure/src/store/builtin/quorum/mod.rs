@@ -441,6 +441,13 @@ impl Store for Quorum {
     }
 
     fn watch(&self, key: &Key, id: RequestId) -> Watch {
+        // Every node carries a broadcast, and there's no vote on it, so one is enough.
+        if id.is_broadcast()
+            && let Some(store) = self.0.opened_stores(self.0.nodes_of(key)).first()
+        {
+            return store.watch(key, id);
+        }
+
         let watches_at_nodes = Arc::new(Watches::default());
         for node in self.0.nodes_of(key) {
             if let Some(store) = self.0.node(node).store() {

@@ -7,6 +7,7 @@
 //! | `prefix:tx:{name}:id` | the outcome of a commit under the lock |
 //! | `prefix:note:{name}` | a note, also with `names=plain` |
 //! | `prefix:inbox:id` | the channel for a client's notifications |
+//! | `prefix:inbox:all` | the channel for broadcasts |
 //! | `prefix:quorum` | the marker of a quorum's node; see `connection/data_loss.rs` |
 //! | `prefix:{id%}` | exists for a moment, at a quorum's node; see `connection/one_server.rs` |
 //!
@@ -214,6 +215,11 @@ impl Keys {
 
     pub(super) fn inbox(&self, bits: u128) -> String {
         format!("{}:inbox:{bits:032x}", self.prefix)
+    }
+
+    /// This is named like an inbox, so that it needs no further permission.
+    pub(super) fn broadcast_channel(&self) -> String {
+        format!("{}:inbox:all", self.prefix)
     }
 }
 

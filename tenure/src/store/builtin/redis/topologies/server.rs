@@ -93,6 +93,11 @@ impl ServerConnection {
         self.0.subscribe();
     }
 
+    /// Like [`subscribe`](Self::subscribe), and adds the channel that all clients share.
+    pub(crate) fn subscribe_to_broadcasts(&self) {
+        self.0.subscribe_to_broadcasts();
+    }
+
     pub(super) fn is_subscribed(&self) -> bool {
         self.0.is_subscribed()
     }

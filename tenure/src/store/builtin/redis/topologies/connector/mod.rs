@@ -66,6 +66,8 @@ pub(super) struct Connector {
     channel: Arc<str>,
     /// Whether each session subscribes to `channel`.
     subscribes: AtomicBool,
+    /// Whether it subscribes to the channel for broadcasts too.
+    hears_broadcasts: AtomicBool,
     /// The key of a quorum node's marker; see `connection/data_loss.rs`.
     pub(super) marker_key: Option<String>,
     /// The time on the server's clock since which it has kept every acknowledged write.
@@ -143,6 +145,7 @@ impl Connector {
             hub: Hub::new(),
             channel: Arc::from(""),
             subscribes: AtomicBool::new(false),
+            hears_broadcasts: AtomicBool::new(false),
             marker_key: None,
             kept_since: AtomicU64::new(0),
             incarnation: Mutex::default(),
@@ -192,6 +195,7 @@ impl Connector {
     /// Closes the connections once their commands have completed. The next command reconnects.
     pub(super) fn disconnect(self: &Arc<Self>) {
         self.subscribes.store(false, Ordering::Release);
+        self.hears_broadcasts.store(false, Ordering::Release);
         let has_waiting_commands = self.has_waiting_commands();
         self.update(|state, _| {
             state.sessions.clear();
@@ -297,10 +301,25 @@ impl Connector {
 
         let session = self.state.borrow().present().cloned();
         match session {
-            Some(session) => subscription::start(self, &session),
+            Some(session) => subscription::start(self, &session, self.channel.clone()),
             // The new session subscribes when it opens.
             None => self.reconnect(),
         }
+    }
+
+    pub(super) fn subscribe_to_broadcasts(self: &Arc<Self>) {
+        if self.hears_broadcasts.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        self.subscribe();
+        let session = self.state.borrow().present().cloned();
+        if let Some(session) = session {
+            subscription::start(self, &session, self.broadcast_channel());
+        }
+    }
+
+    fn broadcast_channel(&self) -> Arc<str> {
+        Keys::new(&self.config.prefix).broadcast_channel().into()
     }
 
     pub(super) fn is_subscribed(&self) -> bool {
@@ -396,7 +415,10 @@ impl Connector {
 
         self.watch_standing(&session);
         if self.subscribes.load(Ordering::Acquire) {
-            subscription::start(self, &session);
+            subscription::start(self, &session, self.channel.clone());
+        }
+        if self.hears_broadcasts.load(Ordering::Acquire) {
+            subscription::start(self, &session, self.broadcast_channel());
         }
         if may_have_lost_holds {
             self.hub.check_holds();

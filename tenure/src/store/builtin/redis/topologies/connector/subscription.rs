@@ -1,4 +1,4 @@
-//! Subscribes a session to the store's notification channel.
+//! Subscribes a session to a notification channel.
 
 use std::sync::{Arc, Weak};
 
@@ -14,7 +14,7 @@ use crate::store::shared::net::listener::{Listener, keep_listening};
 
 /// If the server refuses, waiters poll. The subscription is retried for as long as the session lasts, in case the
 /// permission is granted later.
-pub(super) fn start(connector: &Connector, session: &Arc<Session>) {
+pub(super) fn start(connector: &Connector, session: &Arc<Session>, channel: Arc<str>) {
     // With RESP2, a subscribed connection accepts no other commands, so waiters poll instead.
     if !session.socket.has_pushes {
         return;
@@ -24,7 +24,7 @@ pub(super) fn start(connector: &Connector, session: &Arc<Session>) {
     let mut subscription = Subscription {
         session: Arc::downgrade(session),
         server: connector.config.server.clone(),
-        channel: connector.channel.clone(),
+        channel,
         is_first_try: true,
     };
     let listening = keep_listening(connector.env.clone(), connector.hub.clone(), move |listener| {
