@@ -24,6 +24,8 @@ pub enum Fault {
     RefuseWrites,
     /// Only acquisitions are refused.
     RefuseAcquires,
+    /// Acquisitions are refused, because the lock has as many holders and waiters as the store allows.
+    Full,
     /// They are refused, because the client lacks the permission.
     Deny,
     /// They are refused, because the lock's key has a value of another program.
@@ -328,6 +330,7 @@ fn refusal(fault: Fault, access: Access) -> Option<Error> {
         Fault::Refuse => (ErrorKind::Unavailable, "the test refuses"),
         Fault::RefuseWrites if access != Access::Read => (ErrorKind::Unavailable, "the test refuses writes"),
         Fault::RefuseAcquires if access == Access::Acquire => (ErrorKind::Unavailable, "the test refuses acquisitions"),
+        Fault::Full if access == Access::Acquire => (ErrorKind::Overloaded, "the test has no room"),
         Fault::Deny => (ErrorKind::Denied, "the test denies"),
         Fault::Foreign => (ErrorKind::Foreign, "the test has another value there"),
         _ => return None,

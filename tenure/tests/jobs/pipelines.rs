@@ -3,11 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use tenure::job::{Alert, Job, JobInfo, Run, Started, WorkError};
-use tenure::{Client, ErrorKind};
+use tenure::internals::job::{Plan, Schedule, Slot};
+use tenure::job::{Alert, Job, JobInfo, Run, Skip, Started, WorkError};
+use tenure::store::{Note, NoteStore};
+use tenure::{Client, ErrorKind, Key};
+use tokio::time::Instant;
 
+use crate::daemon::{Daemon, run_process};
 use crate::support::{fail, once};
 use crate::world::{Log, World, second, secs, sleep};
 
@@ -248,4 +252,159 @@ async fn a_spread_delays_each_job_by_its_own_fixed_offset() {
     }
     assert!(offsets.len() == names.len() && offsets.last() < Some(&(PERIOD / 2)), "{offsets:?}");
     assert_eq!(fleet.pages(), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_chain_across_machines_moves_on_at_once_after_a_retry() {
+    let mut fleet = Fleet::new(1);
+    let is_broken = fleet.add("0", 0, |job| job);
+    for number in 1..6 {
+        fleet.clients = vec![fleet.world.client()];
+        fleet.add(&number.to_string(), 0, |job| job.after((number - 1).to_string()));
+    }
+    is_broken.store(true, Relaxed);
+    fleet.sleep_until(PERIOD + 100).await;
+
+    is_broken.store(false, Relaxed);
+    fleet.job("0").retry().await.unwrap();
+    sleep(3).await;
+    assert_eq!(fleet.starts_of("5").len(), 1, "{:?}", fleet.starts.all());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_chain_in_one_daemon_moves_on_at_once_even_without_notifications() {
+    let world = World::new(1);
+    let (client, link) = world.machine(0);
+    link.mute();
+    let starts = Log::new();
+    for number in 0..10 {
+        let name = number.to_string();
+        let plan = Plan::new(&client, &name, Schedule::every(secs(PERIOD), None).unwrap(), 1, None).unwrap();
+        let predecessors: Vec<String> = (number > 0).then(|| (number - 1).to_string()).into_iter().collect();
+        let (world, starts) = (world.clone(), starts.clone());
+        // Like a real run's process, it has its own client.
+        let daemon = Daemon::new(move |slot| {
+            let (client, starts, name) = (world.client(), starts.clone(), name.clone());
+            async move {
+                let plan = Plan::new(&client, &name, Schedule::every(secs(PERIOD), None).unwrap(), 1, None).unwrap();
+                let slot = Slot::exact(&Arc::new(plan), slot.time(), Duration::ZERO).await.unwrap();
+                let work = async move |_| {
+                    starts.begin(number);
+                    None
+                };
+                run_process(&client.lock(name).build().unwrap(), slot, work).await
+            }
+        });
+        tokio::spawn(daemon.follow(plan.after(&predecessors).unwrap()));
+    }
+    sleep(PERIOD + 1).await;
+    assert_eq!(starts.all(), Vec::from_iter(0..10));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_trigger_starts_at_once_or_at_the_next_poll_if_its_notification_is_lost() {
+    for (is_lost, limit) in [(false, Duration::from_millis(100)), (true, Duration::from_millis(2_300))] {
+        let mut fleet = Fleet::new(1);
+        fleet.add("x", 0, |job| job);
+        let (operator, link) = fleet.world.machine(0);
+        if is_lost {
+            link.mute();
+        }
+        for _ in 0..4 {
+            tokio::time::sleep(Duration::from_millis(10_700)).await;
+            let start = Instant::now();
+            operator.job("x").trigger().await.unwrap();
+            assert!(start.elapsed() < limit, "{:?}", start.elapsed());
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slot_that_came_due_during_a_successful_run_still_pages_if_it_is_lost_by_waiting() {
+    let mut fleet = Fleet::new(1);
+    let is_broken = fleet.add("extract", 1, |job| job);
+    fleet.add("report", PERIOD + 100, |job| job.after("extract"));
+    fleet.sleep_until(PERIOD + 100).await;
+    is_broken.store(true, Relaxed);
+    fleet.sleep_until(3 * PERIOD + 60).await;
+    assert_eq!(fleet.pages(), ["extract failed", "report missed"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unused_retry_does_not_let_the_next_slot_skip_its_predecessor() {
+    let fleet = Fleet::new(1);
+    let report = || fleet.job("report").every(secs(PERIOD)).after("extract").timeout(secs(5));
+    once(fleet.job("extract").every(secs(PERIOD))).await.unwrap();
+    fail(report(), "no luck").await;
+    report().retry().await.unwrap();
+    fleet.sleep_until(PERIOD).await;
+    assert_eq!(once(report()).await.unwrap_err().kind(), ErrorKind::Timeout);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unreadable_predecessor_is_named_and_is_not_read_in_a_loop() {
+    let mut fleet = Fleet::new(1);
+    let (client, link) = fleet.world.machine(0);
+    fleet.clients = vec![client];
+    fleet.world.memory.raise(&Key::new("extract").unwrap(), &Note::new(1, "junk").unwrap()).await.unwrap();
+    fleet.add("report", 1, |job| job.after("extract"));
+    fleet.add("summary", 1, |job| job.after("extract"));
+    fleet.sleep_until(PERIOD + 10).await;
+    let before = link.requests();
+    sleep(60).await;
+    assert!(link.requests() - before < 100, "{}", link.requests() - before);
+    sleep(360).await;
+    assert!(fleet.pages.all()[0].contains("\"extract\", which cannot be read"), "{:?}", fleet.pages.all());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slot_that_is_still_waiting_cannot_be_rerun() {
+    let mut fleet = Fleet::new(1);
+    fleet.add("report", 1, |job| job.after("extract"));
+    fleet.sleep_until(PERIOD + 10).await;
+    let error = fleet.job("report").rerun(fleet.time(PERIOD)).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("hasn't started"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_latest_slot_still_counts_as_failed_after_several_reruns_of_an_earlier_one() {
+    let mut fleet = Fleet::new(1);
+    let is_broken = fleet.add("x", 1, |job| job);
+    is_broken.store(true, Relaxed);
+    fleet.sleep_until(2 * PERIOD + 10).await;
+    is_broken.store(false, Relaxed);
+    for _ in 0..2 {
+        fleet.job("x").rerun(fleet.time(PERIOD)).await.unwrap();
+        sleep(10).await;
+        assert!(fleet.info("x").await.has_failed());
+        assert_eq!(once(fleet.job("x").every(secs(PERIOD))).await.unwrap(), Some(Skip::NoAttemptsLeft));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rerun_releases_the_job_that_needs_its_slot_even_after_later_failures() {
+    let mut fleet = Fleet::new(1);
+    let is_broken = fleet.add("extract", 1, |job| job.every(secs(60)));
+    is_broken.store(true, Relaxed);
+    fleet.sleep_until(PERIOD + 70).await;
+    is_broken.store(false, Relaxed);
+    fleet.job("extract").rerun(fleet.time(PERIOD)).await.unwrap();
+    sleep(10).await;
+    is_broken.store(true, Relaxed);
+    sleep(60).await;
+    assert_eq!(once(fleet.job("report").every(secs(PERIOD)).after("extract").timeout(secs(5))).await.unwrap(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_spread_that_is_added_to_a_stored_job_does_not_make_it_overdue() {
+    let period = 12 * PERIOD;
+    let mut fleet = Fleet::new(1);
+    fleet.add("report", 1, |job| job.every(secs(period)));
+    sleep(10).await;
+    fleet.started.remove(0).stop().await.unwrap();
+    fleet.add("report", 1, |job| job.every(secs(period)).spread(secs(period / 2)));
+
+    fleet.sleep_until(period + 400).await;
+    assert_eq!(fleet.starts_of("report"), [], "this name's offset is too short for the test");
+    assert!(!fleet.info("report").await.overdue);
 }

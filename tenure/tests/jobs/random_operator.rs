@@ -1,10 +1,12 @@
-//! An operator who acts at random on three machines with one job: restarts, other schedules, pauses, retries, triggers, crashes, and a
-//! slow or failing store. `TENURE_CASES` is the number of seeds, and `TENURE_SEED` the first of them.
+//! An operator who acts at random on three machines with one job: restarts, other schedules, pauses, retries, triggers, reruns,
+//! crashes, and a slow or failing store. A second job runs after that one. `TENURE_CASES` is the number of seeds, and `TENURE_SEED` the first of them.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tenure::job::{Job, Run, RunResult};
+use futures_util::FutureExt;
+use futures_util::future::try_join;
+use tenure::job::{History, Job, Run, RunResult};
 use tenure::{ErrorKind, Result};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -15,6 +17,8 @@ use crate::world::{Fault, FaultyStore, Log, World, second, secs, sleep};
 /// The periods of the job's two versions, in seconds. Each slot of the second is also one of the first.
 const PERIODS: [u64; 2] = [20, 60];
 const ATTEMPTS: u32 = 2;
+const FOLLOWER: &str = "follower";
+const FOLLOWER_PERIOD: u64 = PERIODS[1];
 
 #[test]
 #[ignore = "ci, weight 4: it needs much CPU time"]
@@ -35,6 +39,13 @@ struct Machine {
     _alive: oneshot::Sender<()>,
 }
 
+/// What the work of the job and of its follower has done, with the slot's second.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Step {
+    Succeeded { slot: u64, at: u64 },
+    FollowerStarted { slot: u64 },
+}
+
 struct Site {
     world: World,
     job: Job,
@@ -50,6 +61,11 @@ struct Site {
     first_rollout: Option<u64>,
     retries: usize,
     triggers: usize,
+    /// The slots that the operator has asked to rerun. They are too old for any other attempt.
+    reruns: Log<SystemTime>,
+    steps: Log<Step>,
+    /// Like `shown`, for the follower.
+    shown_for_follower: BTreeSet<u64>,
 }
 
 impl Site {
@@ -58,8 +74,22 @@ impl Site {
         let (job, late) = (world.client().job("x"), (world.below(3) == 0).then_some(secs(8)));
         let (machines, shown, due_from, first_rollout, retries, triggers) = Default::default();
         let (period, starts) = (PERIODS[0], Log::new());
-        let mut site =
-            Self { world, job, machines, period, late, starts, shown, due_from, first_rollout, retries, triggers };
+        let mut site = Self {
+            world,
+            job,
+            machines,
+            period,
+            late,
+            starts,
+            shown,
+            due_from,
+            first_rollout,
+            retries,
+            triggers,
+            reruns: Log::new(),
+            steps: Log::new(),
+            shown_for_follower: BTreeSet::new(),
+        };
         site.deploy().await;
         site
     }
@@ -80,22 +110,45 @@ impl Site {
         link.fault(Fault::Delay(40));
         let job = client.job("x").every(secs(self.period)).attempts(ATTEMPTS).ttl(secs(6));
         let job = self.late.into_iter().fold(job, Job::late);
-        let (starts, env) = (self.starts.clone(), self.world.env.clone());
+        let (starts, steps, world) = (self.starts.clone(), self.steps.clone(), self.world.clone());
+        let reruns = self.reruns.clone();
         let work = move |run: Run| {
-            let (runs, luck) = (starts.begin((run.slot(), run.attempt())), env.random_bits() % 12);
+            let is_rerun = reruns.all().contains(&run.slot());
+            let runs = (!is_rerun).then(|| starts.begin((run.slot(), run.attempt())));
+            let (steps, world, luck) = (steps.clone(), world.clone(), world.below(12));
             async move {
                 sleep(if luck == 0 { 50 } else { 2 }).await;
                 drop(runs);
-                if luck < 9 { Ok(()) } else { Err("no luck".into()) }
+                if luck >= 9 {
+                    return Err("no luck".into());
+                }
+                steps.begin(Step::Succeeded { slot: second(run.slot()), at: second(world.now()) });
+                Ok(())
             }
         };
-        Machine { link, task: tokio::spawn(async move { job.run_until(shutdown, work).await }), _alive: alive }
+
+        let follower = client.job(FOLLOWER).every(secs(FOLLOWER_PERIOD)).after("x").ttl(secs(6));
+        let steps = self.steps.clone();
+        let follow = move |run: Run| {
+            steps.begin(Step::FollowerStarted { slot: second(run.slot()) });
+            async { Ok(()) }
+        };
+        let shutdown = shutdown.shared();
+        let run_both = async move {
+            try_join(job.run_until(shutdown.clone(), work), follower.run_until(shutdown, follow)).await.map(drop)
+        };
+        Machine { link, task: tokio::spawn(run_both), _alive: alive }
     }
 
     /// Lets time pass, and keeps reading the history.
     async fn wait(&mut self, seconds: u64) {
         sleep(seconds).await;
-        self.shown.extend(history(&self.world).await.runs.iter().map(|run| run.slot));
+        self.shown.extend(history(&self.world).await.runs.iter().filter(|run| !run.rerun).map(|run| run.slot));
+        self.shown_for_follower.extend(self.history_of_follower().await.runs.iter().map(|run| second(run.slot)));
+    }
+
+    async fn history_of_follower(&self) -> History {
+        self.world.client().job(FOLLOWER).history().await.unwrap().unwrap()
     }
 
     /// Waits until the machines are in the middle of beginning a slot.
@@ -115,7 +168,7 @@ impl Site {
     }
 
     async fn act(&mut self) {
-        let (action, machine) = (self.world.below(14), self.world.below(3));
+        let (action, machine) = (self.world.below(15), self.world.below(3));
         let fault = [Fault::Refuse, Fault::Hang, Fault::LoseReply, Fault::LoseNoteReply, Fault::Delay(700)];
         let (fault, time) = (fault[self.world.below(5)], self.world.below(90) as u64);
         println!("{}s: action {action}, machine {machine}, {fault:?}, {time}s", self.now());
@@ -146,9 +199,18 @@ impl Site {
                 _ => self.triggers += 1,
             },
             11 if machine == 0 => self.retire().await,
+            12 if self.now() > 2 * FOLLOWER_PERIOD => self.rerun().await,
             _ => self.set_all(Fault::Delay(40)),
         }
         self.wait(self.world.below(30) as u64).await;
+    }
+
+    /// Asks for a rerun of the slot before the follower's latest, which may well be refused.
+    async fn rerun(&self) {
+        let previous = self.world.now().duration_since(UNIX_EPOCH).unwrap().as_secs() / FOLLOWER_PERIOD - 1;
+        let slot = UNIX_EPOCH + secs(previous * FOLLOWER_PERIOD);
+        self.reruns.begin(slot);
+        let _ = self.job.rerun(slot).await;
     }
 
     async fn roll_out(&mut self, time: u64) {
@@ -188,8 +250,8 @@ impl Site {
         self.wait(130).await;
         assert!(self.machines.iter().all(|machine| !machine.task.is_finished()), "a schedule has ended");
 
-        let is_slot =
-            |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap().as_micros().is_multiple_of(20_000_000);
+        self.judge_follower(end).await;
+
         let (starts, triggered): (Vec<_>, Vec<_>) = self.starts.all().into_iter().partition(|start| is_slot(start.0));
         assert!(starts.is_sorted_by(|one, next| one < next), "an attempt has started twice: {starts:?}");
         assert!(starts.iter().filter(|start| start.1 > ATTEMPTS).count() <= self.retries, "too many attempts");
@@ -210,4 +272,35 @@ impl Site {
             assert_eq!(gaps.iter().map(|gap| gap.2).sum::<u64>(), missing, "{ran:?}, {gaps:?}");
         }
     }
+
+    /// All faults have been repaired at the second `end`.
+    async fn judge_follower(&self, end: u64) {
+        let steps = self.steps.all();
+        let mut latest_success = None;
+        for step in &steps {
+            match *step {
+                Step::Succeeded { slot, at } => {
+                    latest_success = latest_success.max(Some(slot));
+                    let is_calm = slot > end + 30 && at + 5 < self.now().min(slot + FOLLOWER_PERIOD);
+                    if is_calm && slot.is_multiple_of(FOLLOWER_PERIOD) {
+                        assert!(steps.contains(&Step::FollowerStarted { slot }), "the follower has left out {slot}");
+                    }
+                }
+                Step::FollowerStarted { slot } => {
+                    assert!(latest_success >= Some(slot), "the follower has started {slot} too early: {steps:?}");
+                }
+            }
+        }
+
+        let gaps = self.history_of_follower().await.gaps;
+        for slot in (self.due_from + 1..=end).filter(|time| time.is_multiple_of(FOLLOWER_PERIOD)) {
+            let is_in_gap = gaps.iter().any(|gap| (second(gap.first)..=second(gap.last)).contains(&slot));
+            assert!(self.shown_for_follower.contains(&slot) || is_in_gap, "the follower's slot {slot} has vanished");
+        }
+    }
+}
+
+/// A triggered run has the time of its start instead, unless it's a rerun.
+fn is_slot(time: SystemTime) -> bool {
+    time.duration_since(UNIX_EPOCH).unwrap().as_micros().is_multiple_of(secs(PERIODS[0]).as_micros())
 }

@@ -7,7 +7,7 @@ use tenure::{Admission, ErrorKind};
 use tokio::time::{Instant, sleep};
 
 use crate::common::requests::secs;
-use crate::common::{client, two_clients};
+use crate::common::{Fault, client, two_clients};
 
 #[tokio::test(start_paused = true)]
 async fn a_refusal_takes_one_request_and_says_when_the_oldest_call_expires() {
@@ -89,6 +89,7 @@ async fn impossible_settings_are_refused_without_a_request() {
         (10_001, secs(1), 1, "allows 1 to 10000"),
         (u32::MAX, secs(1), 1, "allows 1 to 10000"),
         (5, Duration::ZERO, 1, "window"),
+        (5, Duration::from_millis(999), 1, "window"),
         (5, Duration::MAX, 1, "window"),
     ] {
         let limit = client.rate_limit("sms", limit, window);
@@ -97,4 +98,16 @@ async fn impossible_settings_are_refused_without_a_request() {
         }
     }
     assert_eq!(link.requests(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiter_backs_off_while_the_store_has_no_room_to_queue_it() {
+    let (client, link) = client();
+    link.fault(Fault::Full);
+    let call = tokio::spawn(client.rate_limit("sms", 10_000, secs(60)).acquire(1).into_future());
+    sleep(secs(50)).await;
+    assert!(link.requests() < 100, "{}", link.requests());
+
+    link.fault(Fault::None);
+    tokio::time::timeout(secs(10), call).await.unwrap().unwrap().unwrap();
 }
