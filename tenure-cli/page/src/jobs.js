@@ -143,7 +143,7 @@ function actions({ name, paused, fence, last_run: run }, slot, isBusy) {
   const button = (label, action, refusal = false) =>
     element("button", label, { "data-action": action, ...data, ...(refusal && { disabled: "", title: refusal }) });
   const busy = isBusy && "The job can't be started again until this run has ended.";
-  const noRetry = busy || (Boolean(run?.triggered && run.cause) && "A triggered run has no slot to retry. Run the job again instead.");
+  const noRetry = busy || (Boolean(run?.triggered && !run.rerun && run.cause) && "A triggered run has no slot to retry. Run the job again instead.");
   return element(
     "div.actions",
     [

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tenure::record::RequestId;
 use tenure::store::Store;
 use tenure::{Client, Guard, Result};
 
@@ -20,7 +21,7 @@ struct Instance {
     membership: Guard,
     /// Do each shard's work under its guard, and stop it before you release the guard.
     owned: BTreeMap<usize, Guard>,
-    member_count: usize,
+    members: Vec<RequestId>,
     adopted: usize,
     rounds_with_free_shards: u32,
 }
@@ -28,7 +29,14 @@ struct Instance {
 impl Instance {
     async fn join(client: Client) -> Result<Self> {
         let membership = client.read("shards/members").await?;
-        Ok(Self { client, membership, owned: BTreeMap::new(), member_count: 0, adopted: 0, rounds_with_free_shards: 0 })
+        Ok(Self {
+            client,
+            membership,
+            owned: BTreeMap::new(),
+            members: Vec::new(),
+            adopted: 0,
+            rounds_with_free_shards: 0,
+        })
     }
 
     /// Call this about once a second.
@@ -38,10 +46,11 @@ impl Instance {
         }
         self.owned.retain(|_, guard| !guard.is_lost());
 
-        let members = self.client.info("shards/members").await?.holders;
-        let Some(rank) = members.iter().position(|member| member.id == self.membership.id()) else { return Ok(()) };
-        if members.len() != self.member_count {
-            self.member_count = members.len();
+        let holders = self.client.info("shards/members").await?.holders;
+        let members: Vec<RequestId> = holders.iter().map(|holder| holder.id).collect();
+        let Some(rank) = members.iter().position(|id| *id == self.membership.id()) else { return Ok(()) };
+        if members != self.members {
+            self.members = members.clone();
             self.adopted = 0;
         }
         // The oldest members take the remainder, so the quotas add up to the number of shards.
@@ -111,7 +120,11 @@ pub(crate) async fn show(store: &Arc<dyn Store>) -> Result<()> {
     let loads = settle(&mut instances, ROUNDS_UNTIL_ADOPTION + 3).await?;
     assert_eq!(loads.iter().sum::<usize>(), SHARDS, "the others adopt the shards of a member that takes none");
 
-    for instance in instances.into_iter().chain([stuck]) {
+    stuck.leave().await?;
+    instances.push(join().await?);
+    assert_eq!(settle(&mut instances, 2).await?, [3, 3, 2, 2, 2], "its replacement gets them back");
+
+    for instance in instances {
         instance.leave().await?;
     }
     println!("{SHARDS} shards stayed evenly spread as instances joined and left");

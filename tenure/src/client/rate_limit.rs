@@ -36,7 +36,7 @@ pub enum Admission {
     /// The call doesn't fit, and hasn't been counted.
     Refused {
         /// When to try again. That attempt can be refused too, if it costs more than has expired by then or if other
-        /// callers come first.
+        /// callers come first. If the window holds as many calls as the store allows, this is just a hundredth of the window.
         retry_after: Duration,
     },
 }
@@ -123,8 +123,8 @@ impl RateLimit {
 
     /// Waits until a call with this `cost` is admitted.
     ///
-    /// Callers are admitted in order, so cheap calls can't starve an expensive one. If the limit is the highest that the store
-    /// allows, that leaves no room to queue there, and the order only holds within each client.
+    /// Callers are admitted in order, so cheap calls can't starve an expensive one. If the window holds as many calls
+    /// as the store allows, there's no room to queue, so callers poll and can overtake each other.
     ///
     /// # Errors
     ///

@@ -10,7 +10,8 @@ use crate::world::{Log, World, second, secs, sleep};
 
 const HOUR: u64 = 3_600;
 
-/// The name of a line, the minute after 01:00 at which it's due every day, and how many seconds it takes.
+/// The name of a line, the minute after 01:00 at which it's due every day, and how many seconds it takes. A line
+/// named `after NAME` runs after that one.
 type Line = (&'static str, u64, u64);
 
 /// The daemon stops when the result is dropped. `starts` gets each run's name and second.
@@ -18,7 +19,8 @@ fn start_daemon(world: &World, lines: &[Line], starts: &Log<(&'static str, u64)>
     let (client, catch_up, mut jobs) = (world.client(), CatchUp::default(), JoinSet::new());
     for &(name, minute, seconds) in lines {
         let schedule = Schedule::cron(&format!("{minute} 1,4 * * *"), Some("UTC")).unwrap();
-        let plan = Plan::new(&client, name, schedule, 1, None).unwrap().with_backoff();
+        let predecessors = Vec::from_iter(name.strip_prefix("after ").map(str::to_owned));
+        let plan = Plan::new(&client, name, schedule, 1, None).unwrap().with_backoff().after(&predecessors).unwrap();
         let lock = client.lock(name).local_queue(false).build().unwrap();
         let (world, starts) = (world.clone(), starts.clone());
         let daemon = Daemon::new(move |slot| {
@@ -67,4 +69,10 @@ async fn waiting_ends_halfway_to_the_next_slot() {
 async fn a_line_that_is_on_time_never_waits() {
     let starts = catch_up(&[("extract", 0, 1_000), ("newsletter", 30, 1)], HOUR + 1_740, 100).await;
     assert!(matches!(starts[..], [("extract", 0..=2), ("newsletter", 60)]), "{starts:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_line_that_another_one_runs_after_never_waits() {
+    let starts = catch_up(&[("backup", 0, 1_000), ("extract", 30, 1), ("after extract", 30, 1)], 2 * HOUR, 10).await;
+    assert_eq!(starts.len(), 3, "{starts:?}");
 }

@@ -76,6 +76,23 @@ impl Fleet {
         sleep(time - second(self.world.now())).await;
     }
 
+    async fn stop_all(&mut self) {
+        for started in self.started.drain(..) {
+            started.stop().await.unwrap();
+        }
+    }
+
+    /// Rewrites the job's state as 0.2.0 does, without the fields that it doesn't know.
+    async fn drop_new_fields(&self, name: &str) {
+        let key = Key::new(name).unwrap();
+        let note = self.world.memory.get(&key).await.unwrap().unwrap();
+        let mut state: serde_json::Value = serde_json::from_slice(&note.value).unwrap();
+        state.as_object_mut().unwrap().remove("success_slot");
+        state["run"].as_object_mut().unwrap().remove("rerun");
+        state["revision"] = (state["revision"].as_u64().unwrap() + 1).into();
+        self.world.memory.raise(&key, &Note::new(note.version + 1, state.to_string()).unwrap()).await.unwrap();
+    }
+
     fn time(&self, seconds: u64) -> SystemTime {
         let now = self.world.now();
         let start =
@@ -362,8 +379,14 @@ async fn a_slot_that_is_still_waiting_cannot_be_rerun() {
     let mut fleet = Fleet::new(1);
     fleet.add("report", 1, |job| job.after("extract"));
     fleet.sleep_until(PERIOD + 10).await;
-    let error = fleet.job("report").rerun(fleet.time(PERIOD)).await.unwrap_err();
-    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("hasn't started"), "{error}");
+    let assert_refused = async || {
+        let error = fleet.job("report").rerun(fleet.time(PERIOD)).await.unwrap_err();
+        assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("hasn't started"), "{error}");
+    };
+    assert_refused().await;
+    fleet.job("report").pause("repairs", None).await.unwrap();
+    sleep(5).await;
+    assert_refused().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -373,7 +396,10 @@ async fn the_latest_slot_still_counts_as_failed_after_several_reruns_of_an_earli
     is_broken.store(true, Relaxed);
     fleet.sleep_until(2 * PERIOD + 10).await;
     is_broken.store(false, Relaxed);
-    for _ in 0..2 {
+    for round in 0..3 {
+        if round == 2 {
+            fleet.drop_new_fields("x").await;
+        }
         fleet.job("x").rerun(fleet.time(PERIOD)).await.unwrap();
         sleep(10).await;
         assert!(fleet.info("x").await.has_failed());
@@ -401,10 +427,186 @@ async fn a_spread_that_is_added_to_a_stored_job_does_not_make_it_overdue() {
     let mut fleet = Fleet::new(1);
     fleet.add("report", 1, |job| job.every(secs(period)));
     sleep(10).await;
-    fleet.started.remove(0).stop().await.unwrap();
+    fleet.stop_all().await;
     fleet.add("report", 1, |job| job.every(secs(period)).spread(secs(period / 2)));
 
     fleet.sleep_until(period + 400).await;
     assert_eq!(fleet.starts_of("report"), [], "this name's offset is too short for the test");
     assert!(!fleet.info("report").await.overdue);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_success_shortly_before_the_end_of_a_slot_is_noticed_without_notifications() {
+    let mut fleet = Fleet::new(0);
+    for (name, predecessor) in [("a", None), ("b", Some("a")), ("c", Some("b"))] {
+        let (client, link) = fleet.world.machine(0);
+        link.mute();
+        fleet.clients = vec![client];
+        fleet.add(name, 20, |job| predecessor.into_iter().fold(job.every(secs(60)), Job::after));
+    }
+    fleet.sleep_until(239).await;
+    assert_eq!(fleet.starts_of("c").len(), 3, "{:?}", fleet.starts.all());
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_predecessor_is_moved_its_last_success_only_counts_if_it_is_recent() {
+    // At the second 1,400, the latest slot of the new schedule is 1,280 or 1,350. The last success was for 1,200.
+    for (new_period, counts) in [(320, true), (150, false)] {
+        let mut fleet = Fleet::new(1);
+        fleet.add("extract", 1, |job| job);
+        fleet.sleep_until(1_400).await;
+        fleet.stop_all().await;
+        fleet.add("extract", 1, |job| job.every(secs(new_period)));
+        sleep(5).await;
+        let report = fleet.job("report").every(secs(100)).after("extract").timeout(secs(5));
+        assert_eq!(once(report).await.is_ok(), counts);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slot_that_is_lost_by_waiting_after_a_pause_still_pages() {
+    for paused_at in [PERIOD - 10, PERIOD + 10] {
+        let mut fleet = Fleet::new(2);
+        fleet.add("extract", 1, |job| job).store(true, Relaxed);
+        fleet.add("report", 1, |job| job.after("extract"));
+        fleet.sleep_until(paused_at).await;
+        fleet.job("report").pause("repairs", None).await.unwrap();
+        sleep(30).await;
+        fleet.job("report").resume().await.unwrap();
+        fleet.sleep_until(2 * PERIOD + 30).await;
+        assert_eq!(fleet.pages(), ["extract failed", "report missed"], "paused at {paused_at}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_very_first_slot_of_a_caller_counts_as_missed_if_it_is_lost_by_waiting() {
+    let fleet = Fleet::new(1);
+    let report = || fleet.job("report").every(secs(PERIOD)).after("extract").timeout(secs(5));
+    once(report()).await.unwrap_err();
+    fleet.sleep_until(PERIOD).await;
+    once(report()).await.unwrap_err();
+    let gaps = report().history().await.unwrap().unwrap().gaps;
+    assert!(gaps.len() == 1 && gaps[0].cause().contains("waiting for \"extract\""), "{gaps:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_that_has_waited_skips_a_slot_that_another_one_is_running() {
+    let fleet = Fleet::new(1);
+    let extract = fleet.job("extract").every(secs(PERIOD));
+    let report = || fleet.job("report").every(secs(PERIOD)).after("extract").timeout(secs(30));
+    let slow = async |_| {
+        sleep(100).await;
+        Ok(())
+    };
+    let (client, link) = fleet.world.machine(0);
+    link.delay(Duration::from_millis(50));
+    let distant = client.job("report").every(secs(PERIOD)).after("extract").timeout(secs(30));
+    fail(extract.clone(), "no luck").await;
+    let repair = async {
+        sleep(10).await;
+        extract.retry().await.unwrap();
+        once(extract.clone()).await.unwrap();
+    };
+    let near = report();
+    let (_, skipped, ()) = tokio::join!(near.run_once(slow), once(distant), repair);
+    assert_eq!(skipped.unwrap(), Some(Skip::NoAttemptsLeft));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rerun_of_a_lost_slot_opens_no_page_after_an_earlier_release_has_written_the_state() {
+    let mut fleet = Fleet::new(1);
+    let is_broken = fleet.add("extract", 1, |job| job);
+    fleet.add("report", 1, |job| job.after("extract"));
+    is_broken.store(true, Relaxed);
+    fleet.sleep_until(3 * PERIOD - 100).await;
+    is_broken.store(false, Relaxed);
+    // The success of this slot would release the one that is still waiting.
+    fleet.job("extract").pause("repairs", Some(secs(110))).await.unwrap();
+    fleet.sleep_until(3 * PERIOD + 100).await;
+    let pages = fleet.pages();
+    assert!(pages.contains(&"report succeeded".to_owned()), "{pages:?}");
+
+    fleet.drop_new_fields("report").await;
+    fleet.job("report").rerun(fleet.time(PERIOD)).await.unwrap();
+    sleep(100).await;
+    assert_eq!(fleet.pages(), pages);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rerun_does_not_resolve_the_page_of_a_slot_that_was_missed_while_it_ran() {
+    let mut fleet = Fleet::new(2);
+    fleet.add("x", 100, |job| job.late(secs(5)));
+    fleet.sleep_until(2 * PERIOD - 30).await;
+    fleet.job("x").rerun(fleet.time(PERIOD)).await.unwrap();
+    sleep(200).await;
+    assert_eq!(fleet.pages(), ["x missed"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_schedule_change_only_a_rerun_of_the_failed_slot_resolves_its_page() {
+    let mut fleet = Fleet::new(1);
+    fleet.add("x", 1, |job| job).store(true, Relaxed);
+    fleet.sleep_until(2 * PERIOD + 10).await;
+    fleet.stop_all().await;
+    fleet.add("x", 1, |job| job.every(secs(800)));
+    sleep(5).await;
+
+    fleet.job("x").rerun(fleet.time(800)).await.unwrap();
+    sleep(70).await;
+    assert_eq!(fleet.pages(), ["x failed"]);
+    fleet.job("x").rerun(fleet.time(2 * PERIOD)).await.unwrap();
+    sleep(70).await;
+    assert_eq!(fleet.pages(), ["x failed", "x succeeded"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_failed_rerun_a_retry_is_allowed_if_the_latest_slot_needs_one() {
+    for has_latest_failed in [true, false] {
+        let mut fleet = Fleet::new(1);
+        let is_broken = fleet.add("x", 1, |job| job);
+        is_broken.store(has_latest_failed, Relaxed);
+        fleet.sleep_until(2 * PERIOD + 10).await;
+        is_broken.store(true, Relaxed);
+        fleet.job("x").rerun(fleet.time(PERIOD)).await.unwrap();
+        sleep(10).await;
+
+        assert_eq!(fleet.job("x").retry().await.is_ok(), has_latest_failed);
+        sleep(10).await;
+        assert_eq!(fleet.starts_of("x").last().unwrap().0, if has_latest_failed { 2 * PERIOD } else { PERIOD });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unused_retry_affects_neither_the_late_limit_nor_the_triggers_of_the_next_slot() {
+    for is_triggered in [false, true] {
+        let mut fleet = Fleet::new(1);
+        once(fleet.job("extract").every(secs(PERIOD))).await.unwrap();
+        fail(fleet.job("report").every(secs(PERIOD)), "no luck").await;
+        fleet.job("report").retry().await.unwrap();
+        fleet.sleep_until(PERIOD).await;
+        fleet.add("report", 1, |job| job.after("extract").late(secs(100)));
+        sleep(10).await;
+
+        if is_triggered {
+            fleet.job("report").trigger().await.unwrap();
+        } else {
+            sleep(100).await;
+            once(fleet.job("extract").every(secs(PERIOD))).await.unwrap();
+            sleep(100).await;
+            assert_eq!(fleet.starts_of("report"), []);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_history_knows_the_slot_of_every_rerun_that_it_shows() {
+    let mut fleet = Fleet::new(1);
+    fleet.add("x", 0, |job| job);
+    fleet.sleep_until(2 * PERIOD + 10).await;
+    for _ in 0..40 {
+        fleet.job("x").rerun(fleet.time(PERIOD)).await.unwrap();
+        sleep(1).await;
+        let runs = fleet.job("x").history().await.unwrap().unwrap().runs;
+        assert!(runs.iter().all(|run| run.rerun == run.triggered), "{runs:?}");
+    }
 }

@@ -101,13 +101,17 @@ async fn impossible_settings_are_refused_without_a_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_backs_off_while_the_store_has_no_room_to_queue_it() {
-    let (client, link) = client();
-    link.fault(Fault::Full);
-    let call = tokio::spawn(client.rate_limit("sms", 10_000, secs(60)).acquire(1).into_future());
-    sleep(secs(50)).await;
-    assert!(link.requests() < 100, "{}", link.requests());
+async fn while_the_store_has_no_room_to_queue_callers_neither_flood_it_nor_oversleep() {
+    for window in [secs(1), secs(86_400)] {
+        let (client, link) = client();
+        link.fault(Fault::Full);
+        let sms = client.rate_limit("sms", 10_000, window);
+        assert_eq!(sms.try_acquire(1).await.unwrap(), Admission::Refused { retry_after: window / 100 });
 
-    link.fault(Fault::None);
-    tokio::time::timeout(secs(10), call).await.unwrap().unwrap().unwrap();
+        let call = tokio::spawn(sms.acquire(1).into_future());
+        sleep(secs(200)).await;
+        assert!(link.requests() < 300, "{}", link.requests());
+        link.fault(Fault::None);
+        tokio::time::timeout(Duration::from_millis(1_100), call).await.unwrap().unwrap().unwrap();
+    }
 }

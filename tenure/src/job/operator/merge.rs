@@ -27,7 +27,9 @@ pub async fn merge_job(client: &Client, from: &str, into: &str) -> Result<()> {
     let pause = Pause::read(client, from, &state, ReadFor::Decision).await?.active_at(clock.now());
 
     let own = State::read(client, into).await?.unwrap_or_default();
-    let merged = State { timetable: state.timetable, run: state.run, success: state.success.max(own.success), ..own };
+    let success = state.success.max(own.success);
+    let success_slot = if state.success > own.success { state.success_slot } else { own.success_slot };
+    let merged = State { timetable: state.timetable, run: state.run, success, success_slot, ..own };
     State { previous_failure: None, page: None, ..merged }.write_revision(client, into).await?;
     if let Some(pause) = pause {
         let time_left = pause.until.map(|until| clock.until(micros(until))).filter(|time| !time.is_zero());

@@ -14,6 +14,7 @@ use crate::job::stored::run_record::{MAX_RETRIES, RunRecord};
 use crate::job::stored::state::State;
 use crate::job::stored::wake;
 use crate::job::time::clock::Clock;
+use crate::record::Micros;
 
 /// How long to retry writing the flag while the store fails.
 const RETRY_WRITE_FOR: Duration = Duration::from_secs(10);
@@ -32,15 +33,9 @@ pub(in crate::job) async fn retry(client: &Client, key: &Key, required_fence: Op
     }
 
     check_idle(client, key, &stored, "retry").await?;
-    // A retry repeats the latest slot. A triggered run has no slot of its own, so it can't be retried.
-    let is_failed_triggered_run = stored.run.as_ref().is_some_and(|run| run.is_triggered() && !run.has_succeeded());
-    if is_failed_triggered_run {
-        return Err(invalid(format!(
-            "the failed run of the job {key:?} was triggered, and a retry would repeat the slot before it: trigger the job again"
-        )));
-    }
-
     let now = Clock::recent_or_own(client, key).await.now();
+    check_has_slot_to_retry(key, &stored, now)?;
+
     // Our write has no effect if it loses a race, so each round checks `stored` and rewrites a missing flag.
     for _ in 0..MAX_ROUNDS {
         // A new attempt may also have consumed the flag, for example while we were repeating a write whose reply was
@@ -56,6 +51,23 @@ pub(in crate::job) async fn retry(client: &Client, key: &Key, required_fence: Op
         stored = repeat_in_outage(client, RETRY_WRITE_FOR, || with_flag.clone().write_revision(client, key)).await?;
     }
     Err(contended(key))
+}
+
+/// A retry repeats the latest slot, which isn't what the operator wants if only a triggered run has failed.
+fn check_has_slot_to_retry(key: &Key, state: &State, now: Micros) -> Result<()> {
+    let Some(run) = state.run.as_ref().filter(|run| run.is_triggered() && !run.has_succeeded()) else { return Ok(()) };
+    if run.rerun.is_none() {
+        return Err(invalid(format!(
+            "the failed run of the job {key:?} was triggered, and a retry would repeat the slot before it: trigger the job again"
+        )));
+    }
+    let needs_attempt = state.previous_failure.is_some() || state.timetable.next <= now;
+    if !needs_attempt {
+        return Err(invalid(format!(
+            "the failed run of the job {key:?} was a rerun, and a retry would repeat its latest slot: rerun the slot again"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns an error if the job is running, or if its latest slot has already had [`MAX_RETRIES`] retries and triggers.

@@ -149,7 +149,9 @@ fn check_rerun(key: &Key, state: &State, slot: Micros, now: Micros) -> Result<()
     };
 
     let latest = schedule.slot_at(now)?;
-    if slot > latest || schedule.slot_at(slot)? != slot {
+    let latest_started = state.run.as_ref().map(|run| run.slot);
+    // That run's slot may be from before a change of the schedule.
+    if latest_started != Some(slot) && (slot > latest || schedule.slot_at(slot)? != slot) {
         let (earlier, later) =
             if slot > latest { (schedule.slot_before(latest)?, latest) } else { schedule.around(slot)? };
         return Err(invalid(format!(
@@ -160,12 +162,13 @@ fn check_rerun(key: &Key, state: &State, slot: Micros, now: Micros) -> Result<()
         )));
     }
 
-    if slot == latest && state.timetable.next <= latest {
+    let may_still_start = latest_started < Some(latest) && latest > state.timetable.start.time();
+    if slot == latest && may_still_start {
         return Err(invalid(format!(
             "the latest slot of the job {key:?} hasn't started, and a rerun wouldn't replace its run: retry the job instead"
         )));
     }
-    if state.retry || state.next_attempt(now).is_some() {
+    if state.has_retry_for(latest) || state.next_attempt(now).is_some() {
         return Err(invalid(format!(
             "the job {key:?} is waiting for another attempt at its latest slot: rerun it after that attempt"
         )));

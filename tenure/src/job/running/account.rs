@@ -132,7 +132,12 @@ impl Visit<'_> {
 
     /// Returns the intentional causes: a pause and a schedule change.
     fn intended_causes(&self, slots: &Slots<'_>) -> Vec<Entry> {
-        let mut causes = vec![Entry::cause_without_detail(self.pause.span(), GapReason::Paused)];
+        let mut paused = self.pause.span();
+        if self.state.timetable.waiting.is_some() {
+            // The expected slot has waited for another job since the pause, so the pause didn't lose it.
+            paused.start = paused.start.max(slots.expected + 1);
+        }
+        let mut causes = vec![Entry::cause_without_detail(paused, GapReason::Paused)];
 
         // If we skip the current slot, our reason is its cause. Lateness is the exception: it only counts if nothing
         // else explains the slot, so `fallback_for_present` handles it.

@@ -158,6 +158,10 @@ fn state_with(slot: &Slot, run: &RunRecord, stored: &State) -> State {
     let interrupted = stored.run.as_ref().filter(|previous| previous.may_still_work());
     let previous_failure = match &stored.run {
         Some(previous) if previous.rerun.is_some() => stored.previous_failure.clone(),
+        // That was a rerun too, but an earlier release has dropped the field that says so.
+        Some(previous) if previous.has_succeeded() && !stored.counts_as_success(previous) => {
+            stored.previous_failure.clone()
+        }
         Some(previous) => previous.failure(),
         None => None,
     };

@@ -83,8 +83,11 @@ impl Blocker {
 
     /// How long the `slot` may sleep, unless the blocker changes.
     pub(super) fn sleep_time(&self, slot: &Slot) -> Duration {
+        let time_left = slot.time_left();
+        // Look more often towards the slot's end, or a success shortly before it would go unnoticed.
+        let until_next_look = (time_left / 2).max(POLL_INTERVAL);
         // A slot is only too late once its limit has passed.
-        self.check_in.min(slot.time_left() + Duration::from_millis(1))
+        self.check_in.min(until_next_look).min(time_left + Duration::from_millis(1))
     }
 
     /// Waits until the blocker's bell rings, or the client has read a later state of it. This only polls while the blocker
@@ -133,11 +136,20 @@ impl Blocker {
         let mut state = state.clone();
         let timetable = &mut state.timetable;
         timetable.waiting = Some(Waiting { job: self.name().to_owned(), until });
-        let has_lost_a_slot = timetable.next < slot.at;
-        if !has_lost_a_slot && self.fault.is_none() {
+        // After a pause, or in a caller's very first slot, the state doesn't expect this slot, so nobody would miss it.
+        let was_excused = timetable.next > slot.at;
+        if was_excused {
+            timetable.next = slot.at;
+            timetable.overdue = until;
+        } else if timetable.next == slot.at && self.fault.is_none() {
             timetable.overdue = timetable.overdue.max(until);
         }
-        state.write_revision(client, key).await?;
+        let written = state.write_revision(client, key).await?;
+
+        if was_excused && written.timetable.next == slot.at {
+            let reopen = |gaps: &mut Gaps| gaps.remove_slot(slot.at);
+            try_write_history(client, key, || alerts.gaps.change(client, key, Part::Gaps, reopen)).await?;
+        }
         Ok(())
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A *late* slot waits for the daemon's earlier late slots, until each has ended or has run for as long as lay between
 //! the two. Under cron it would have had that head start. All waiting ends halfway to the next slot of any of those
-//! lines, so that it never loses a slot.
+//! lines, so that it never loses a slot. For the same reason, a line never waits if another one runs after it.
 //!
 //! The schedulers of one daemon tell each other about their slots in memory. Whether a slot has started is read from the
 //! store, because it may run on another machine.
@@ -35,7 +35,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The lines of one daemon.
 #[derive(Clone, Debug, Default)]
-pub struct CatchUp(Arc<Mutex<BTreeMap<String, Standing>>>);
+pub struct CatchUp(Arc<Mutex<BTreeMap<String, Line>>>);
+
+#[derive(Debug)]
+struct Line {
+    standing: Standing,
+    /// The jobs that it runs after.
+    predecessors: Vec<Key>,
+}
 
 /// What a line's scheduler has found at its latest read. Each range runs from its slot to the next.
 #[derive(Clone, Debug, PartialEq)]
@@ -84,7 +91,7 @@ pub(super) enum Delay {
 impl CatchUp {
     /// Adds a line. Do so for all lines before any of them reads its job.
     pub fn join(&self, name: &str) -> Arc<Place> {
-        self.0.lock().insert(name.to_owned(), Standing::Unread);
+        self.0.lock().insert(name.to_owned(), Line { standing: Standing::Unread, predecessors: Vec::new() });
         Arc::new(Place { lines: self.clone(), name: name.to_owned(), first_sight: Mutex::new(None) })
     }
 }
@@ -112,7 +119,7 @@ impl Place {
         } else {
             Standing::Settled(period)
         };
-        self.lines.0.lock().insert(self.name.clone(), standing);
+        self.lines.0.lock().insert(self.name.clone(), Line { standing, predecessors: slot.plan.after.clone() });
     }
 
     fn first_due_at(&self, slot: &Slot) -> Micros {
@@ -121,11 +128,17 @@ impl Place {
         first_sight.get_or_insert(Sight { slot: slot.at, at: slot.clock.now() }).at
     }
 
+    fn may_wait(&self, slot: &Slot) -> bool {
+        let lines = self.lines.0.lock();
+        let is_late = lines.get(&self.name).is_some_and(|line| matches!(line.standing, Standing::Late(_)));
+        let is_followed = || lines.values().any(|line| line.predecessors.contains(&slot.plan.key));
+        // `late` limits the delay, and a pipeline has an explicit order.
+        is_late && slot.plan.rules.late.is_none() && slot.plan.after.is_empty() && !is_followed()
+    }
+
     /// Call this after [`report`](Self::report) with a slot that is due.
     pub(super) async fn delay(&self, slot: &Slot) -> Result<Option<Delay>> {
-        // `late` limits the delay, and predecessors are an explicit order.
-        let has_own_rule = slot.plan.rules.late.is_some() || !slot.plan.after.is_empty();
-        if has_own_rule || !matches!(self.lines.0.lock().get(&self.name), Some(Standing::Late(_))) {
+        if !self.may_wait(slot) {
             return Ok(None);
         }
 
@@ -133,8 +146,8 @@ impl Place {
         let waited = slot.clock.since(since);
         let mut earlier = Vec::new();
         let mut next_slot = slot.next;
-        for (name, standing) in self.lines.0.lock().iter() {
-            match standing {
+        for (name, line) in self.lines.0.lock().iter() {
+            match &line.standing {
                 Standing::Unread if waited < TIME_TO_READ => return Ok(Some(Delay::Unsure(CHECK_INTERVAL))),
                 Standing::Late(period) | Standing::Paused(period) | Standing::Settled(period)
                     if period.end <= slot.at && waited < TIME_TO_READ =>

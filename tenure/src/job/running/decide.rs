@@ -123,7 +123,8 @@ fn for_slot(rules: &Rules, Seen { state, period, .. }: &Seen<'_>, now: Micros) -
     let slot = period.start;
     let is_late = rules.late.is_some_and(|late| Duration::from_micros(now.saturating_sub(slot)) > late);
     let start_unless_late = |slot: Micros, attempt: u32| {
-        if is_late && !state.retry {
+        let is_retry = if attempt == 1 { state.has_retry_for(slot) } else { state.retry };
+        if is_late && !is_retry {
             return Decision::Skip(Skip::TooLate);
         }
         // A retry may start at any time. The next attempt would be too late, so the record mustn't promise one.
@@ -165,7 +166,7 @@ fn for_trigger(rules: &Rules, seen: &Seen<'_>, now: Micros) -> Decision {
     let rerun = if has_trigger { None } else { state.rerun_at(now) };
     match for_slot(rules, seen, now) {
         // The slot is waiting for another attempt or a retry. A triggered run would end the slot and lose that attempt.
-        Decision::Start(next) if next.attempt > 1 || state.retry => return Decision::Start(next),
+        Decision::Start(next) if !next.is_regular_start(state) => return Decision::Start(next),
         Decision::Blocked => return Decision::Blocked,
         // The request has expired, or another machine has taken it.
         _ if !has_trigger && rerun.is_none() => return Decision::Skip(Skip::Done),

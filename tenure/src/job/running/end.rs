@@ -75,10 +75,13 @@ impl Ending<'_> {
         }
         self.add_markers(&mut run, &mut state).await;
         state.run = Some(run.clone());
-        if run.has_succeeded() {
-            state.success_slot = state.success_slot.max(Some(run.shown_numbers().slot));
-        }
         let is_success_of_job = run.has_succeeded() && !self.reruns_earlier_slot();
+        let slot = Some(run.shown_numbers().slot);
+        // Earlier releases drop `success_slot`, and a rerun mustn't pass its slot off as the latest.
+        let may_have_later_success = state.success_slot.is_none() && state.success >= slot;
+        if is_success_of_job || (run.has_succeeded() && !may_have_later_success) {
+            state.success_slot = state.success_slot.max(slot);
+        }
         if is_success_of_job {
             state.success = run.ended();
             state.retry = false;
@@ -96,8 +99,12 @@ impl Ending<'_> {
 
     /// The success of such a run says nothing about the job's latest slot.
     fn reruns_earlier_slot(&self) -> bool {
-        let latest_slot = self.plan.rules.schedule.slot_at(self.run.started).ok();
-        self.run.rerun.is_some_and(|slot| Some(slot) < latest_slot)
+        let Some(slot) = self.run.rerun else { return false };
+        let ended = self.run.ended().unwrap_or(self.run.started);
+        let latest_due = self.plan.rules.schedule.slot_at(ended).ok();
+        let latest_due = latest_due.filter(|latest| *latest > self.begun.timetable.start.time());
+        // A triggered run's record has the slot of the attempt before it.
+        slot < self.run.slot || Some(slot) < latest_due
     }
 
     /// Versions only increase, so a lower one means that the job was forgotten or lost, and then stored again.

@@ -50,7 +50,7 @@ async fn check(slot: &Slot, job: &Key) -> Result<Option<Blocker>> {
         return Ok(Some(Blocker::faulty(watched, Some(&state), fault)));
     };
 
-    let required = schedule.slot_at(slot.at)?;
+    let required = required_slot(&schedule, &state, slot.at)?;
     if state.success_slot >= Some(required) || state.run.as_ref().is_some_and(|run| covers(&state, run, required)) {
         return Ok(None);
     }
@@ -69,6 +69,17 @@ async fn check(slot: &Slot, job: &Key) -> Result<Option<Blocker>> {
         return Ok(Some(Blocker::new(watched, &state, true)));
     }
     Ok(Some(before_start(slot, watched, &state)))
+}
+
+/// Returns the earliest slot whose success lets our slot at `time` start.
+fn required_slot(schedule: &Schedule, state: &State, time: Micros) -> Result<Micros> {
+    let latest = schedule.slot_at(time)?;
+    if latest > state.timetable.start.time() {
+        return Ok(latest);
+    }
+    // This slot is from before its schedule took effect, so it will never run. A slot of the previous schedule stands in
+    // for it, unless that's closer to the slot before.
+    Ok(latest.midpoint(schedule.slot_before(latest)?))
 }
 
 /// Whether `run` is a success for the `required` slot or a later one.

@@ -17,7 +17,7 @@ use super::notice::Notice;
 use super::run::{Outcome, Run};
 use super::scheduler::{Launch, Order};
 use super::sequence::{Turn, attempt};
-use super::slot::Slot;
+use super::slot::{Readiness, Slot};
 use crate::base::duration;
 use crate::base::env::{Executor, Started};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -205,12 +205,15 @@ impl Running {
         }
 
         loop {
-            if let Some(predecessor) = slot.wait_until_ready(give_up_at - env.now(), longest_wait).await? {
-                let message = format!(
-                    "the job {:?} was not started, because {predecessor:?} had not succeeded in time",
-                    lock.name()
-                );
-                return Err(Error::new(ErrorKind::Timeout, message));
+            match slot.wait_until_ready(give_up_at - env.now(), longest_wait).await? {
+                Readiness::Ready => {}
+                Readiness::Skipped(skipped) => return Ok(Outcome::Skipped(skipped.skip)),
+                Readiness::Behind(predecessor) => {
+                    let name = lock.name();
+                    let message =
+                        format!("the job {name:?} was not started, because {predecessor:?} had not succeeded in time");
+                    return Err(Error::new(ErrorKind::Timeout, message));
+                }
             }
             let guard = lock_for_slot(lock, &slot, give_up_at - env.now()).await?;
             slot.catch_up(to_system_time(env.wall()))?;

@@ -255,8 +255,14 @@ pub(in crate::job) struct Gaps {
 impl Gaps {
     /// Removes the slot of `run`, the latest attempt, from a gap that ends with it, since it ran after all.
     pub(in crate::job) fn remove_slot_of(&mut self, run: Option<&RunRecord>) {
-        let Some(run) = run else { return };
-        let Some(index) = self.entries.iter().position(|entry| entry.last == run.slot) else { return };
+        if let Some(run) = run {
+            self.remove_slot(run.slot);
+        }
+    }
+
+    /// Removes the `slot` from a gap that ends with it.
+    pub(in crate::job) fn remove_slot(&mut self, slot: Micros) {
+        let Some(index) = self.entries.iter().position(|entry| entry.last == slot) else { return };
         let entry = &mut self.entries[index];
         if entry.first == entry.last {
             self.entries.remove(index);
