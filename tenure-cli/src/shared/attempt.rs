@@ -23,6 +23,8 @@ pub(crate) struct Began {
     /// How long after its slot the attempt started.
     #[serde(default)]
     pub(crate) delay: Duration,
+    #[serde(default)]
+    pub(crate) is_rerun: bool,
 }
 
 /// RFC 3339, in UTC.

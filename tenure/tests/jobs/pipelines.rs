@@ -599,7 +599,7 @@ async fn an_unused_retry_affects_neither_the_late_limit_nor_the_triggers_of_the_
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_history_knows_the_slot_of_every_rerun_that_it_shows() {
+async fn the_history_knows_the_slots_of_the_latest_27_reruns() {
     let mut fleet = Fleet::new(1);
     fleet.add("x", 0, |job| job);
     fleet.sleep_until(2 * PERIOD + 10).await;
@@ -607,6 +607,78 @@ async fn the_history_knows_the_slot_of_every_rerun_that_it_shows() {
         fleet.job("x").rerun(fleet.time(PERIOD)).await.unwrap();
         sleep(1).await;
         let runs = fleet.job("x").history().await.unwrap().unwrap().runs;
-        assert!(runs.iter().all(|run| run.rerun == run.triggered), "{runs:?}");
+        assert!(runs.iter().take(27).all(|run| run.rerun == run.triggered), "{runs:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_predecessor_that_was_added_after_its_slot_pages_after_five_minutes_and_a_retry_helps() {
+    let mut fleet = Fleet::new(1);
+    fleet.add("extract", 1, |job| job.every(secs(6 * PERIOD)));
+    fleet.add("report", 1, |job| job.after("extract"));
+    fleet.sleep_until(PERIOD + 420).await;
+    assert!(fleet.pages.all().concat().contains("added or moved after its slot"), "{:?}", fleet.pages.all());
+    fleet.job("extract").retry().await.unwrap();
+    sleep(70).await;
+    assert_eq!(fleet.pages(), ["report missed", "report succeeded"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_waits_while_its_predecessor_repeats_the_paired_slot_and_after_that_has_failed() {
+    let mut fleet = Fleet::new(1);
+    let is_broken = fleet.add("extract", 20, |job| job);
+    fleet.sleep_until(PERIOD + 30).await;
+    is_broken.store(true, Relaxed);
+    fleet.job("extract").retry().await.unwrap();
+    for _ in 0..2 {
+        sleep(10).await;
+        let report = fleet.job("report").every(secs(PERIOD)).after("extract").timeout(secs(5));
+        assert_eq!(once(report).await.unwrap_err().kind(), ErrorKind::Timeout);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_trigger_of_a_waiting_job_does_not_release_the_job_behind_it() {
+    let mut fleet = Fleet::new(1);
+    let is_broken = fleet.add("extract", 1, |job| job);
+    fleet.add("transform", 1, |job| job.after("extract"));
+    fleet.add("report", 1, |job| job.after("transform"));
+    is_broken.store(true, Relaxed);
+    fleet.sleep_until(PERIOD + 10).await;
+    fleet.job("transform").trigger().await.unwrap();
+    sleep(100).await;
+    assert_eq!(fleet.starts_of("report"), []);
+
+    is_broken.store(false, Relaxed);
+    fleet.job("extract").retry().await.unwrap();
+    sleep(10).await;
+    assert_eq!(fleet.starts_of("report").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_that_waits_until_it_is_too_late_gets_a_timeout() {
+    let report = Fleet::new(1).job("report").every(secs(PERIOD)).after("extract").late(secs(10));
+    assert_eq!(once(report).await.unwrap_err().kind(), ErrorKind::Timeout);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_wait_does_not_postpone_when_the_next_slot_is_overdue() {
+    let mut fleet = Fleet::new(1);
+    fleet.add("extract", 400, |job| job);
+    fleet.add("report", 1, |job| job.after("extract"));
+    fleet.sleep_until(PERIOD + 500).await;
+    fleet.stop_all().await;
+    fleet.sleep_until(2 * PERIOD + 310).await;
+    assert!(fleet.info("report").await.overdue);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rerun_that_times_out_behind_another_one_says_so() {
+    let mut fleet = Fleet::new(1);
+    fleet.add("x", 20, |job| job);
+    fleet.sleep_until(3 * PERIOD + 100).await;
+    let job = fleet.job("x");
+    let (first, second) = tokio::join!(job.rerun(fleet.time(PERIOD)), job.rerun(fleet.time(2 * PERIOD)));
+    let error = first.and(second).unwrap_err();
+    assert!(error.to_string().contains("busy with other runs"), "{error}");
 }

@@ -87,7 +87,12 @@ pub(super) fn print(crontab: &Crontab, tags: &[String], out: Output) -> Result<(
             let theirs =
                 slot.map_or("(not in this file)".to_owned(), |slot| format!("of {}", in_zone(&[slot], &job.zone)));
             let ours = in_zone(&times[..1], &job.zone);
-            pairings += &(printable(&format!("{} of {ours} runs after {name} {theirs}", job.name)) + "\n");
+            let zone = if predecessor.is_some_and(|other| other.zone != job.zone) {
+                format!(" (both in {})", job.zone)
+            } else {
+                String::new()
+            };
+            pairings += &(printable(&format!("{} of {ours} runs after {name} {theirs}{zone}", job.name)) + "\n");
             after.push(json!({ "name": name, "next_slot": slot.map(|slot| format!("{slot:.3}")) }));
         }
 

@@ -224,12 +224,15 @@ impl Printer {
             return;
         }
 
-        let Began { slot, attempt, attempts, delay } = began;
+        let Began { slot, attempt, attempts, delay, is_rerun } = began;
         let time = clock::timestamp(clock::wall());
         let slot = slot_name(slot);
         let mut message = format!("{time} {name} {text} (slot {slot}, attempt {attempt} of {attempts})");
         // Later attempts are always late, so they do not count.
-        let is_catch_up = attempt == 1 && delay > ON_TIME;
+        let is_catch_up = attempt == 1 && delay > ON_TIME && !is_rerun;
+        if is_rerun {
+            message += " as a rerun";
+        }
         if is_catch_up {
             let whole_seconds = Duration::from_secs(delay.as_secs());
             message += &format!(" as a catch-up, {} late", duration::text(whole_seconds));

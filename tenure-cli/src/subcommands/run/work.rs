@@ -94,7 +94,13 @@ impl<'w, 'a> CommandWork<'w, 'a> {
         // The attempt continues even if the daemon has died.
         if self.session.options.job.from_cron {
             let attempts = attempt.last_number();
-            let began = Began { slot: attempt.slot(), attempt: attempt.number(), attempts, delay: attempt.delay() };
+            let began = Began {
+                slot: attempt.slot(),
+                attempt: attempt.number(),
+                attempts,
+                delay: attempt.delay(),
+                is_rerun: attempt.is_rerun(),
+            };
             let _ = writeln!(stdout(), "{}", output::json(&began));
         }
     }

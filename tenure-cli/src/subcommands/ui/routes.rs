@@ -203,10 +203,10 @@ impl Routes<'_> {
         }
 
         let change = match path {
-            "/api/trigger" => match parameter(request, "slot").as_str() {
-                "" => Change::Trigger,
-                slot => Change::Rerun(parse_slot(slot).map_err(|_| INVALID_SLOT)?),
-            },
+            "/api/trigger" if has_parameter(request, "slot") => {
+                Change::Rerun(parse_slot(&parameter(request, "slot")).map_err(|_| INVALID_SLOT)?)
+            }
+            "/api/trigger" => Change::Trigger,
             "/api/retry" => Change::Retry { shown_fence: fence(request, "after")? },
             "/api/stop" => Change::Stop {
                 shown_fence: fence(request, "fence")?.ok_or(INVALID_FENCE)?,
@@ -238,6 +238,11 @@ impl Routes<'_> {
 
 const INVALID_SLOT: Refusal = Refusal::new(StatusCode::BAD_REQUEST, "Nothing was changed: the slot is invalid.");
 const INVALID_FENCE: Refusal = Refusal::new(StatusCode::BAD_REQUEST, "Nothing was changed: the fence is invalid.");
+
+fn has_parameter(request: &Request, name: &str) -> bool {
+    let query = request.uri().query().unwrap_or_default();
+    query.split('&').any(|pair| pair.split('=').next() == Some(name))
+}
 
 fn fence(request: &Request, parameter_name: &str) -> Result<Option<Fence>, Refusal> {
     let Some(text) = optional_parameter(request, parameter_name) else { return Ok(None) };

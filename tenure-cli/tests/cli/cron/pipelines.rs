@@ -39,10 +39,28 @@ fn impossible_pipelines_are_errors() {
         (["a --each-host", "b --after a"], "runs on each host"),
         (["a --each-host", "b --after a@web1"], "runs on each host"),
         (["a --spread 5m --late 1m", "b"], "shorter spread"),
+        (["a", "b --after a,"], "name is missing"),
+        (["a", "b --after a\n"], "isn't directly above"),
     ] {
         let crontab = comments.map(|comment| format!("# tenure: {comment}\n@daily true\n")).concat();
         let (code, said) = check(&store, &crontab);
         assert!(code == Some(64) && said.contains(words), "{comments:?}: {said}");
+    }
+}
+
+#[test]
+fn doubtful_pipelines_get_a_warning() {
+    let store = Store::sqlite();
+    for (comments, warning) in [
+        (["a --each-host --on db", "b --each-host --after a"], Some("only runs with --on db")),
+        (["a --each-host --on db", "b --each-host --on db --after a"], None),
+        (["a --spread 5m", "b --after a --late 1m"], Some("can outlast")),
+        (["a", "b --after ' a'"], None),
+    ] {
+        let crontab = comments.map(|comment| format!("# tenure: {comment}\n@daily true\n")).concat();
+        let (code, said) = check(&store, &crontab);
+        let is_right = warning.map_or(!said.contains("shop:"), |words| said.contains(words));
+        assert!(code == Some(0) && is_right, "{comments:?}: {said}");
     }
 }
 
@@ -68,7 +86,9 @@ fn a_run_gives_up_as_if_its_lock_were_busy() {
     let store = Store::sqlite();
     let run = |line: &str| store.line(&format!("run --every=366d --tz=UTC {line} -- true")).output().unwrap();
     let early = run("-n --after=extract report");
-    assert!(early.status.code() == Some(75) && text(&early.stderr).contains("extract had not succeeded"), "{early:?}");
+    assert!(early.status.code() == Some(75) && text(&early.stderr).contains("which is not a job"), "{early:?}");
+    let verbose = run("-v -w=2s --after=extract report");
+    assert!(text(&verbose.stderr).contains("of report is waiting for extract"), "{verbose:?}");
     assert!(run("extract").status.success());
     assert!(run("-n --after=extract report").status.success());
     assert_eq!(job(&store, "report")["last_run"]["result"], "succeeded");
@@ -77,7 +97,7 @@ fn a_run_gives_up_as_if_its_lock_were_busy() {
 #[test]
 fn a_past_slot_is_rerun_with_its_time() {
     let store = Store::sqlite();
-    let _daemon = Daemon::start(&store, "CRON_TZ=UTC\n# tenure: report\n30 2 1 1 *  echo $TENURE_SLOT >> slots\n");
+    let daemon = Daemon::start(&store, "CRON_TZ=UTC\n# tenure: report\n30 2 1 1 *  echo $TENURE_SLOT >> slots\n");
     eventually("it's stored", || job(&store, "report").is_object());
 
     let refused = store.output(&["jobs", "trigger", "report", "--slot=2020-06-01T00:00:00Z"]);
@@ -90,4 +110,5 @@ fn a_past_slot_is_rerun_with_its_time() {
     assert_eq!(store.code(&["jobs", "trigger", "report", "--wait", "--slot=2020-01-01T03:30:00+01:00"]), 0);
     assert_eq!(read(&store, "slots"), "2020-01-01T02:30:00Z\n");
     assert!(text(&store.output(&["jobs", "history", "report"]).stdout).contains("2020-01-01T02:30:00Z (rerun)"));
+    daemon.wait_for("as a rerun");
 }

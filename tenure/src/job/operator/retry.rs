@@ -64,7 +64,7 @@ fn check_has_slot_to_retry(key: &Key, state: &State, now: Micros) -> Result<()> 
     let needs_attempt = state.previous_failure.is_some() || state.timetable.next <= now;
     if !needs_attempt {
         return Err(invalid(format!(
-            "the failed run of the job {key:?} was a rerun, and a retry would repeat its latest slot: rerun the slot again"
+            "the failed run of the job {key:?} was a rerun, and a retry would repeat its latest slot: trigger the rerun again, with its slot"
         )));
     }
     Ok(())

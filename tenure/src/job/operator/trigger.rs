@@ -114,6 +114,7 @@ pub(in crate::job) async fn trigger(client: &Client, key: &Key, trigger: Trigger
         state = State::read_existing(client, key).await?;
     }
 
+    let has_run_meanwhile = state.run.as_ref().is_some_and(|run| run.fence > fence_before);
     withdraw(client, key, trigger, state, expires_at).await?;
     // A machine that took the trigger at the last moment already holds the job's lock, but records its run slightly
     // later. Wait for that record before the final check.
@@ -127,6 +128,8 @@ pub(in crate::job) async fn trigger(client: &Client, key: &Key, trigger: Trigger
         "Someone else holds its lock. See `tenure show` and the job's history before you try again".to_owned()
     } else if let Some(error) = announce_error {
         format!("The machines could not be notified: {error}. Try again")
+    } else if has_run_meanwhile && let Trigger::Rerun(_) = trigger {
+        "It was busy with other runs. Rerun one slot at a time, and wait for each run to end".to_owned()
     } else if let Trigger::Rerun(_) = trigger {
         "Check that a program or `tenure cron` of version 0.3 or later is scheduling it, and that --parallel leaves room \
          for it"

@@ -71,7 +71,7 @@ impl Blocker {
     }
 
     /// The cause of the slot's gap, should it be missed.
-    fn cause(&self) -> String {
+    pub(super) fn cause(&self) -> String {
         format!("it was waiting for {:?}, which {}", self.watched.job, self.fault.unwrap_or("had not succeeded"))
     }
 

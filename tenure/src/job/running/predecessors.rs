@@ -9,6 +9,7 @@ use super::blocker::{Blocker, Watched};
 use super::slot::Slot;
 use crate::base::error::Result;
 use crate::base::key::Key;
+use crate::client::client::Client;
 use crate::job::stored::companion::ReadFor;
 use crate::job::stored::info::is_running;
 use crate::job::stored::notes::is_unreadable;
@@ -50,17 +51,13 @@ async fn check(slot: &Slot, job: &Key) -> Result<Option<Blocker>> {
         return Ok(Some(Blocker::faulty(watched, Some(&state), fault)));
     };
 
-    let required = required_slot(&schedule, &state, slot.at)?;
-    if state.success_slot >= Some(required) || state.run.as_ref().is_some_and(|run| covers(&state, run, required)) {
+    let paired = schedule.slot_at(slot.at)?;
+    // A schedule starts with the first slot after it was stored.
+    let was_never_due = paired <= state.timetable.start.time();
+    // A slot of the previous schedule then stands in for the paired one, unless it's closer to the slot before.
+    let required = if was_never_due { paired.midpoint(schedule.slot_before(paired)?) } else { paired };
+    if !is_unsettled(&state, paired, slot.clock.now()) && has_succeeded(client, job, &state, required).await? {
         return Ok(None);
-    }
-    // Earlier releases drop `success_slot`. No success ends before its slot, so its end can still rule the history out.
-    if state.success >= Some(required) {
-        let mut runs: Vec<RunRecord> = Pages::read(client, job, ReadFor::Decision).await?.records().collect();
-        mark_reruns(client, job, &mut runs, ReadFor::Decision).await?;
-        if runs.iter().any(|run| covers(&state, run, required)) {
-            return Ok(None);
-        }
     }
 
     if let Some(run) = &state.run
@@ -68,18 +65,34 @@ async fn check(slot: &Slot, job: &Key) -> Result<Option<Blocker>> {
     {
         return Ok(Some(Blocker::new(watched, &state, true)));
     }
+    if was_never_due && state.run.as_ref().is_none_or(|run| run.slot < paired) {
+        let fault = "was added or moved after its slot: retry that job";
+        return Ok(Some(Blocker::faulty(watched, Some(&state), fault)));
+    }
     Ok(Some(before_start(slot, watched, &state)))
 }
 
-/// Returns the earliest slot whose success lets our slot at `time` start.
-fn required_slot(schedule: &Schedule, state: &State, time: Micros) -> Result<Micros> {
-    let latest = schedule.slot_at(time)?;
-    if latest > state.timetable.start.time() {
-        return Ok(latest);
+/// Whether an earlier success says nothing about the `paired` slot: an operator has repeated that slot, so far without
+/// success, or it's still waiting to start, so that only a triggered run can have succeeded.
+fn is_unsettled(state: &State, paired: Micros, now: Micros) -> bool {
+    let is_being_redone =
+        state.run.as_ref().is_some_and(|run| run.shown_numbers().slot == paired && !run.has_succeeded());
+    let is_held_back = state.is_waiting_at(now) || now < paired + state.timetable.spread;
+    is_being_redone || (state.timetable.next <= paired && is_held_back)
+}
+
+/// Whether the job has a success for the `required` slot or a later one.
+async fn has_succeeded(client: &Client, job: &Key, state: &State, required: Micros) -> Result<bool> {
+    if state.success_slot >= Some(required) || state.run.as_ref().is_some_and(|run| covers(state, run, required)) {
+        return Ok(true);
     }
-    // This slot is from before its schedule took effect, so it will never run. A slot of the previous schedule stands in
-    // for it, unless that's closer to the slot before.
-    Ok(latest.midpoint(schedule.slot_before(latest)?))
+    // Earlier releases drop `success_slot`. No success ends before its slot, so its end can still rule the history out.
+    if state.success < Some(required) {
+        return Ok(false);
+    }
+    let mut runs: Vec<RunRecord> = Pages::read(client, job, ReadFor::Decision).await?.records().collect();
+    mark_reruns(client, job, &mut runs, ReadFor::Decision).await?;
+    Ok(runs.iter().any(|run| covers(state, run, required)))
 }
 
 /// Whether `run` is a success for the `required` slot or a later one.

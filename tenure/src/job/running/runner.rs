@@ -208,10 +208,8 @@ impl Running {
             match slot.wait_until_ready(give_up_at - env.now(), longest_wait).await? {
                 Readiness::Ready => {}
                 Readiness::Skipped(skipped) => return Ok(Outcome::Skipped(skipped.skip)),
-                Readiness::Behind(predecessor) => {
-                    let name = lock.name();
-                    let message =
-                        format!("the job {name:?} was not started, because {predecessor:?} had not succeeded in time");
+                Readiness::Behind { cause, .. } => {
+                    let message = format!("the job {:?} was not started: {cause}", lock.name());
                     return Err(Error::new(ErrorKind::Timeout, message));
                 }
             }

@@ -10,7 +10,7 @@ use crate::base::key::Key;
 use crate::client::client::Client;
 use crate::record::Micros;
 
-/// How many entries fit in a note. That's enough for the whole history.
+/// How many entries fit in a note. An older rerun that is still in the history looks like any other trigger.
 const MAX_LISTED: usize = 27;
 
 /// The fence and the slot of each rerun, newest first.

@@ -27,7 +27,7 @@ impl Mistake {
     }
 }
 
-/// A comment with `--on` or `--each-host` that has no job directly below it.
+/// A comment with `--on`, `--each-host` or `--after` that has no job directly below it.
 pub(super) struct DetachedComment {
     pub(super) line: usize,
     pub(super) options: Options,
@@ -36,10 +36,17 @@ pub(super) struct DetachedComment {
 impl DetachedComment {
     /// The mistake of the next job, which has these `options`, unless the comment clearly isn't for that job.
     pub(super) fn mistake_of(&self, options: &Options) -> Option<Mistake> {
-        let Options { name, placement, .. } = &self.options;
+        let Options { name, placement, after, .. } = &self.options;
         let has_other_name = name.is_some() && options.name.is_some() && *name != options.name;
         let lacks_tags = !placement.on.is_empty() && options.placement.on.is_empty();
         let lacks_each_host = placement.is_each_host && !options.placement.is_each_host;
+        if !has_other_name && !after.is_empty() && options.after.is_empty() {
+            return Some(Mistake::new(format!(
+                "the --after on line {} isn't directly above this job, so the job wouldn't wait. Move that comment down, \
+                 or delete it if its job is gone",
+                self.line
+            )));
+        }
         if has_other_name || !(lacks_tags || lacks_each_host) {
             return None;
         }

@@ -2,8 +2,9 @@
 //!
 //! `parser.rs` turns lines into the jobs defined in `job.rs`. `line.rs` handles line syntax, `options.rs` the comment
 //! above a job, `name.rs` default names, `repeats.rs` lines that share a default name, and `label.rs` the part of a
-//! command that gets stored. `placement.rs` says which machines run a line, and `pipelines.rs` which
-//! jobs it follows. `mistakes.rs` finds the errors that only affect their own line, and `habits/` warns about jobs that work under cron but not under tenure.
+//! command that gets stored. `placement.rs` says which machines run a line, and `pipelines.rs` which jobs it follows.
+//! `mistakes.rs` finds the errors that only affect their own line, and `habits/` warns about jobs that work under cron but
+//! not under tenure.
 
 mod habits;
 mod job;

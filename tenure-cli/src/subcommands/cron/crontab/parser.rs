@@ -165,7 +165,7 @@ impl Parser {
     fn detach(&mut self, comment: &str) {
         self.warn_of_line_above("there is no job directly below this comment, so it is ignored");
         if let Ok(options) = self.options_reader.read(comment)
-            && !options.placement.is_default()
+            && (!options.placement.is_default() || !options.after.is_empty())
         {
             self.detached_comment = Some(DetachedComment { line: self.line_number - 1, options });
         }

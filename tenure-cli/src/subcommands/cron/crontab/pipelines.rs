@@ -54,6 +54,11 @@ pub(super) fn resolve(jobs: &mut [Job]) -> Findings {
         }
     }
 
+    for (job, predecessors) in jobs.iter().zip(&edges) {
+        let doubts = predecessors.iter().filter_map(|other| doubt_about(job, &jobs[*other]));
+        findings.warnings.extend(doubts.map(|text| Warning { line: job.line, text }));
+    }
+
     if let Some(cycle) = find_cycle(&edges) {
         let names: Vec<&str> = cycle.iter().chain(cycle.first()).map(|index| jobs[*index].name.as_str()).collect();
         let text =
@@ -61,6 +66,25 @@ pub(super) fn resolve(jobs: &mut [Job]) -> Findings {
         findings.errors.push(Warning { line: jobs[cycle[0]].line, text });
     }
     findings
+}
+
+/// Says why the `job` may never get to run after its `predecessor`.
+fn doubt_about(job: &Job, predecessor: &Job) -> Option<String> {
+    let name = &predecessor.name;
+    let ours = &job.options.placement;
+    let theirs = &predecessor.options.placement;
+    let is_paired_by_host = job.options.after.iter().any(|other| other.is_per_host && other.name == *name);
+    let may_have_more_hosts = ours.on.is_empty() || ours.on.iter().any(|tag| !theirs.on.contains(tag));
+    if is_paired_by_host && !theirs.on.is_empty() && may_have_more_hosts {
+        let tags = theirs.on.join(",");
+        return Some(format!("{name:?} only runs with --on {tags}, so this line misses its slots on any other host"));
+    }
+
+    let is_too_late = predecessor.options.spread.zip(job.options.late).is_some_and(|(spread, late)| spread >= late);
+    let has_same_slots = job.schedule.to_string() == predecessor.schedule.to_string();
+    (is_too_late && has_same_slots).then(|| {
+        format!("the --spread of {name:?} can outlast this line's --late, which would make it miss every slot")
+    })
 }
 
 /// `edges` has the predecessors of each job. This doesn't recurse, because a file may have a chain of thousands.
