@@ -2,10 +2,10 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { test } from "node:test";
-import { TENURE, button, faults, openWithClock, page, runJob, screenshot, section, server, start, startJob } from "./support.js";
+import { TENURE, address, button, faults, openWithClock, page, runJob, screenshot, section, server, start, startJob } from "./support.js";
 
 /** @param {string} route */
 const open = (route) => page.goto(`${server.event.url}&${route}`);
@@ -132,6 +132,33 @@ test("a failed triggered run can be run again, but not retried", async () => {
   await button("Run the job").click();
   await section("Job").getByText("A triggered run has no slot to retry").waitFor();
   assert.deepEqual([await button("Retry…").isDisabled(), await button("Run now…").isDisabled()], [true, false]);
+});
+
+test("a job that is waiting links to its predecessor", async () => {
+  const { child } = await startJob("summary", "true", "--after=report");
+  await openJob("summary");
+  await section("Job").getByText("waiting for report").getByRole("link", { name: "report" }).click();
+  await page.getByRole("heading", { name: "report", exact: true }).waitFor();
+  child.kill();
+});
+
+test("a slot in the history is rerun with its own time", async () => {
+  const folder = mkdtempSync(`${tmpdir()}/tenure-`);
+  writeFileSync(`${folder}/books`, `# tenure: ledger\n30 2 1 1 * echo $TENURE_SLOT >> ${folder}/slots\n`);
+  await start("cron", "--tz=UTC", `${folder}/books`);
+  await open("q=ledger");
+  await section("Jobs").getByRole("link", { name: "ledger" }).click();
+  jobs("trigger", "ledger", "--wait", "--slot=2020-01-01T02:30:00Z");
+  await button("Rerun…").click();
+  await page.getByRole("dialog").getByText(/for its slot at .*20(19|20)/).waitFor();
+  await button("Run the job").click();
+  await banner.getByText("The rerun of “ledger” has started").waitFor();
+  await section("Runs").getByRole("row").filter({ hasText: /rerun.*succeeded/ }).nth(1).waitFor();
+  const token = new URLSearchParams(server.event.url.split("#")[1]).get("token");
+  const headers = { Authorization: `Bearer ${token}` };
+  assert.equal((await fetch(`${address}api/trigger?job=ledger&slot=`, { method: "POST", headers })).status, 400);
+  assert.equal(readFileSync(`${folder}/slots`, "utf8"), "2020-01-01T02:30:00Z\n".repeat(2));
+  rmSync(folder, { recursive: true });
 });
 
 test("the page of a forgotten job says that no job has its name", async () => {

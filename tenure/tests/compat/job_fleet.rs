@@ -137,3 +137,36 @@ fn the_release_obeys_our_stop() {
     let run = last_run().unwrap();
     assert!(run.cause().is_some_and(|cause| cause.starts_with("stopped by")), "{run:?}");
 }
+
+#[test]
+#[ignore = "compat: it needs the built release"]
+fn the_release_never_runs_a_rerun_and_its_success_releases_our_job() {
+    let (server, folder) = (testkit::Redis::start(), tempfile::tempdir().unwrap());
+    let url = &server.url();
+    fs::write(folder.path().join("tab"), "# tenure: x\n@every 8783h echo $TENURE_SLOT >> runs\n").unwrap();
+    let old = program("tenure").args(["--store", url, "cron", "--tz=UTC", "tab"]).current_dir(&folder).spawn();
+    let _old = Daemon(old.unwrap());
+    let client = block_on(tenure::open(url)).unwrap();
+    let period = Duration::from_secs(8_783 * 3_600);
+    let job = client.job("x").every(period);
+    eventually("it's stored", || block_on(job.info()).unwrap().is_some());
+    let past_slot = block_on(job.info()).unwrap().unwrap().next_slot.unwrap() - 2 * period;
+
+    let error = block_on(job.rerun(past_slot)).unwrap_err();
+    assert!(error.is_timeout() && error.to_string().contains("0.3 or later"), "{error}");
+    assert!(!folder.path().join("runs").exists());
+
+    // With one of our schedulers beside it, that one takes the rerun.
+    let (sender, slots) = std::sync::mpsc::channel();
+    let ours = job.clone().start(async move |run| sender.send(run.slot())).unwrap();
+    block_on(job.rerun(past_slot)).unwrap();
+    assert_eq!(slots.recv().unwrap(), past_slot);
+    block_on(ours.stop()).unwrap();
+    assert!(!folder.path().join("runs").exists());
+
+    let follower = client.job("y").every(period).after("x");
+    let early = block_on(follower.clone().timeout(Duration::from_secs(1)).run_once(async |_| Ok(())));
+    assert!(early.unwrap_err().is_timeout());
+    tenure(url, &["jobs", "trigger", "--wait", "x"]);
+    assert!(matches!(block_on(follower.run_once(async |_| Ok(()))).unwrap(), Outcome::Succeeded));
+}

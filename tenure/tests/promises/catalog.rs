@@ -74,6 +74,12 @@ const NO_NOTIFICATIONS: &Exception = &Exception {
     effect: Effect::AtRenewal,
     text: "On Kubernetes, a holder doesn't learn that its lock was broken until its next renewal.",
 };
+const NO_BROADCASTS: &Exception = &Exception {
+    stores: &[Sqlite, Etcd, Kubernetes],
+    during: None,
+    effect: Effect::NotKept,
+    text: "On SQLite, etcd and Kubernetes, a job can take [up to a minute](../../docs/job-pipelines.md) to notice a run that it didn't expect.",
+};
 const NEAR_CLIENTS_WIN: &Exception = &Exception {
     stores: &[Kubernetes],
     during: None,
@@ -350,7 +356,9 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
             semaphores::a_rolling_change_of_the_limit_fails_no_call (weight 4):
                 "Under load, changing a resizable semaphore's limit from 2 to 5 and back fails no call, and never admits more than 5 holders.", except RESIZABLE_NEEDS_ALL;
             rate_limits::a_rate_limit_admits_no_more_than_its_limit_in_a_window:
-                "A rate limit refuses a call that doesn't fit and says when to retry. A waiting call is admitted once the window has passed.", except RESIZABLE_NEEDS_ALL;
+                "A rate limit refuses a call that doesn't fit and says when to retry. A waiting call is admitted once the window has passed.", except RESIZABLE_NEEDS_ALL, except EXPIRES_LATE;
+            rate_limits::callers_with_different_limits_share_a_rate_limit:
+                "While a rate limit is being changed, each call counts as a fraction of its own caller's limit. An impossible cost or limit is an error.", except RESIZABLE_NEEDS_ALL;
             [Once] semaphores::a_quorum_says_that_a_resizable_semaphore_needs_every_node:
                 "While one of a quorum's nodes is down, a request for a resizable semaphore fails with an error that says why.", except NO_QUORUM;
             [Long] semaphores::a_used_up_semaphore_is_busy_with_as_many_holders_as_the_store_allows (weight 16):
@@ -477,6 +485,14 @@ pub(crate) const TOPICS: &[(&str, &[Promise])] = &[
                 "If one crontab line runs under two names, both jobs keep running, and are reported as a conflict.", except RING_LISTS_ALL;
             job_pipelines::a_job_only_starts_after_its_predecessor_has_succeeded:
                 "A job with `after` shows what it's waiting for, and only starts once that job has succeeded for its slot.", except RING_SPREADS_JOBS;
+            [Once] job_pipelines::a_waiting_job_holds_no_lock_and_hears_of_a_repair_without_polling:
+                "A waiting job holds no lock, and starts as soon as a retry of its predecessor has succeeded on another machine.", except NO_BROADCASTS;
+            [Once] job_pipelines::a_slot_that_is_lost_by_waiting_alerts_and_names_the_predecessor:
+                "A slot that is lost by waiting raises an alert that names the predecessor.";
+            [Once] job_pipelines::a_spread_delays_a_run_and_leaves_its_slot_alone:
+                "`spread` delays a run by the job's offset, and doesn't change its slot.";
+            [Long] job_pipelines::a_daemon_catches_up_in_the_order_of_the_slots:
+                "After downtime, a daemon's overdue line waits for the one whose slot was earlier.";
             job_pipelines::a_rerun_gets_its_slot_and_leaves_a_later_failure_standing:
                 "A rerun gets the past slot that was asked for, and its success doesn't hide the failure of a later slot.", except RING_SPREADS_JOBS;
             job_changes::a_failing_job_is_reported_once_and_so_is_its_recovery:
