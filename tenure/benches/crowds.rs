@@ -8,6 +8,8 @@
 mod chart;
 #[path = "crowds/peers.rs"]
 mod peers;
+#[path = "crowds/redisson.rs"]
+mod redisson;
 #[path = "crowds/servers.rs"]
 mod servers;
 
@@ -23,7 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::chart::Line;
-use self::peers::Redisson;
+use self::redisson::Redisson;
 use self::servers::{STORES, Servers};
 
 /// What a task does under the lock.

@@ -1,51 +1,15 @@
 //! The other locks in the same crowds.
 
 use std::future::poll_fn;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tokio_postgres::{AsyncMessage, NoTls};
 
 use crate::chart::Line;
+use crate::redisson::Redisson;
 use crate::servers::Servers;
-
-const JAVA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../dev/benchmarks/peers/java");
-
-pub(crate) struct Redisson {
-    jars: TempDir,
-    url: String,
-}
-
-impl Redisson {
-    pub(crate) fn build(url: &str) -> Self {
-        let jars = tempfile::tempdir().expect("there is room");
-        std::fs::copy(format!("{JAVA}/pom.xml"), jars.path().join("pom.xml")).expect("the sources are there");
-        let fetch = ["-q", "-B", "dependency:copy-dependencies", "-DoutputDirectory=."];
-        output(Command::new("mvn").args(fetch).current_dir(&jars));
-        output(
-            Command::new("javac")
-                .args(["-Xlint:all,-path,-classfile", "-Werror", "-cp", "*", "-d", "."])
-                .arg(format!("{JAVA}/Crowds.java"))
-                .current_dir(&jars),
-        );
-        Self { jars, url: url.to_owned() }
-    }
-
-    /// The number that a scenario of `Crowds.java` prints.
-    pub(crate) fn run(&self, scenario: &str, crowd: usize) -> f64 {
-        let args = ["-cp", ".:*", "Crowds", &self.url, scenario, &crowd.to_string()];
-        output(Command::new("java").args(args).current_dir(&self.jars)).trim().parse().expect("it prints a number")
-    }
-}
-
-fn output(command: &mut Command) -> String {
-    let output = command.output().expect("Redisson needs JDK 25 and Maven 3.10");
-    assert!(output.status.success(), "{command:?}: {output:?}");
-    String::from_utf8_lossy(&output.stdout).into_owned()
-}
 
 #[derive(Clone, Copy)]
 enum Peer<'a> {

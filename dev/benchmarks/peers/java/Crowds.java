@@ -1,3 +1,4 @@
+import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.Callable;
@@ -8,13 +9,18 @@ import java.util.concurrent.atomic.AtomicLong;
 import java.util.stream.Stream;
 import org.redisson.Redisson;
 import org.redisson.api.RLock;
+import org.redisson.api.RRateLimiter;
 import org.redisson.api.RSemaphore;
+import org.redisson.api.RateType;
 import org.redisson.api.RedissonClient;
 import org.redisson.api.redisnode.RedisNode.InfoSection;
 import org.redisson.api.redisnode.RedisNodes;
 import org.redisson.config.Config;
 
-/** Redisson's side of tenure/benches/crowds.rs. The arguments are a URL, a scenario and the size of the crowd. */
+/**
+ * Redisson's side of crowds.rs and rate_limits.rs in tenure/benches. The arguments are a URL, a scenario and the size of
+ * the crowd.
+ */
 public class Crowds {
     static final ExecutorService THREADS = Executors.newCachedThreadPool();
 
@@ -28,6 +34,7 @@ public class Crowds {
             System.out.println(switch (args[1]) {
                 case "semaphore" -> Math.min(semaphore(client, crowd), semaphore(client, crowd));
                 case "readers" -> Math.min(readers(client, "first", crowd), readers(client, "second", crowd));
+                case "rate" -> rate(client, crowd);
                 default -> fair(client, crowd);
             });
             System.exit(0);
@@ -84,6 +91,46 @@ public class Crowds {
         done.set(0);
         Thread.sleep(3000);
         return (serverSeconds(client) - before) * 1e6 / Math.max(done.get(), 1);
+    }
+
+    /** The seconds, and the server's, for each step of rate_limits.rs. */
+    static String rate(RedissonClient client, int crowd) throws Exception {
+        int limit = 10 * crowd;
+        String tried = "";
+        // Only the last round counts. The earlier ones make 80,000 calls, however small the crowd is.
+        for (int round = 0; round <= 4000 / crowd; round++) {
+            RRateLimiter limiter = limiter(client, "tried " + crowd + " " + round, limit, 60);
+            tried = timeCalls(client, crowd, 10, limiter::tryAcquire);
+            tried += timeCalls(client, crowd, 10, () -> !limiter.tryAcquire());
+        }
+        RRateLimiter limiter = limiter(client, "awaited " + crowd, limit, 5);
+        return tried + timeCalls(client, crowd, 20, () -> {
+            limiter.acquire();
+            return true;
+        });
+    }
+
+    static RRateLimiter limiter(RedissonClient client, String name, int limit, int seconds) {
+        RRateLimiter limiter = client.getRateLimiter(name);
+        limiter.trySetRate(RateType.OVERALL, limit, Duration.ofSeconds(seconds));
+        return limiter;
+    }
+
+    static String timeCalls(RedissonClient client, int crowd, int callsEach, Callable<Boolean> call) throws Exception {
+        double before = serverSeconds(client);
+        long start = System.nanoTime();
+        List<Future<Object>> tasks = start(crowd, () -> {
+            for (int n = 0; n < callsEach; n++) {
+                if (!call.call()) {
+                    throw new IllegalStateException("the rate limiter gave the wrong answer");
+                }
+            }
+            return null;
+        });
+        for (Future<Object> task : tasks) {
+            task.get();
+        }
+        return (System.nanoTime() - start) / 1e9 + " " + (serverSeconds(client) - before) + " ";
     }
 
     static double serverSeconds(RedissonClient client) {
