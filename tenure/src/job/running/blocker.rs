@@ -2,11 +2,11 @@
 //! [caught up](super::catch_up).
 
 use std::future::pending;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::obstacle::Obstacle;
-use super::slot::Slot;
 use crate::base::env::Moment;
 use crate::base::error::Result;
 use crate::base::key::Key;
@@ -18,6 +18,7 @@ use crate::job::stored::gaps::{Entry, GapReason, Gaps};
 use crate::job::stored::notes::poll_note;
 use crate::job::stored::state::{State, Waiting};
 use crate::job::stored::wake::MAX_SLEEP;
+use crate::job::time::clock::Clock;
 use crate::record::{Micros, micros};
 use crate::store::NoteWatch;
 
@@ -27,6 +28,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SHOWN_FOR: Duration = Duration::from_secs(300);
 /// The minimum interval between such confirmations.
 const CONFIRM_AFTER: Duration = Duration::from_secs(120);
+
+/// The slot that has to wait.
+pub(super) struct Waiter<'a> {
+    pub(super) plan: &'a Plan,
+    pub(super) clock: &'a Clock,
+    /// From the slot to the next one.
+    pub(super) period: Range<Micros>,
+}
 
 /// A job whose changes we hear of. Create this before reading the job's state, or a change in between would be missed.
 #[derive(Debug)]
@@ -81,9 +90,8 @@ impl Blocker {
         Some(Obstacle::new(plan, since, GapReason::NotStarted, Some(self.cause())))
     }
 
-    /// How long the `slot` may sleep, unless the blocker changes.
-    pub(super) fn sleep_time(&self, slot: &Slot) -> Duration {
-        let time_left = slot.time_left();
+    /// How long a slot with this `time_left` may sleep, unless the blocker changes.
+    pub(super) fn sleep_time(&self, time_left: Duration) -> Duration {
         // Look more often towards the slot's end, or a success shortly before it would go unnoticed.
         let until_next_look = (time_left / 2).max(POLL_INTERVAL);
         // A slot is only too late once its limit has passed.
@@ -113,23 +121,24 @@ impl Blocker {
         }
     }
 
-    /// Stores what the `slot` is waiting for, and keeps the job from looking overdue in the meantime.
-    pub(super) async fn record(&self, slot: &Slot, state: &State) -> Result<()> {
-        let Plan { client, key, rules, alerts, .. } = &*slot.plan;
+    /// Stores what the `waiter` is waiting for, and keeps the job from looking overdue in the meantime.
+    pub(super) async fn record(&self, waiter: &Waiter<'_>, state: &State) -> Result<()> {
+        let Plan { client, key, rules, alerts, .. } = waiter.plan;
+        let slot = waiter.period.start;
         if state.timetable.schedule.is_empty() {
             // The job was forgotten.
             return Ok(());
         }
-        let last_start = rules.last_start(&slot.period());
-        let until: Micros = last_start.min(slot.clock.now() + micros(SHOWN_FOR));
+        let last_start = rules.last_start(&waiter.period);
+        let until: Micros = last_start.min(waiter.clock.now() + micros(SHOWN_FOR));
         let stored = state.timetable.waiting.as_ref().filter(|stored| stored.job == self.name());
         let is_recent =
-            |stored: &Waiting| stored.until > slot.clock.now() && stored.until + micros(CONFIRM_AFTER) > until;
+            |stored: &Waiting| stored.until > waiter.clock.now() && stored.until + micros(CONFIRM_AFTER) > until;
         if stored.is_some_and(|stored| stored.until == last_start || (until < last_start && is_recent(stored))) {
             return Ok(());
         }
 
-        let cause = Entry::cause(slot.period(), GapReason::NotStarted, Some(&self.cause()));
+        let cause = Entry::cause(waiter.period.clone(), GapReason::NotStarted, Some(&self.cause()));
         let set_cause = |gaps: &mut Gaps| gaps.replace_cause(cause.clone());
         try_write_history(client, key, || alerts.gaps.change(client, key, Part::Gaps, set_cause)).await?;
 
@@ -137,17 +146,17 @@ impl Blocker {
         let timetable = &mut state.timetable;
         timetable.waiting = Some(Waiting { job: self.name().to_owned(), until });
         // After a pause, or in a caller's very first slot, the state doesn't expect this slot, so nobody would miss it.
-        let was_excused = timetable.next > slot.at;
+        let was_excused = timetable.next > slot;
         if was_excused {
-            timetable.next = slot.at;
+            timetable.next = slot;
             timetable.overdue = until;
-        } else if timetable.next == slot.at && self.fault.is_none() {
+        } else if timetable.next == slot && self.fault.is_none() {
             timetable.overdue = timetable.overdue.max(until);
         }
         let written = state.write_revision(client, key).await?;
 
-        if was_excused && written.timetable.next == slot.at {
-            let reopen = |gaps: &mut Gaps| gaps.remove_slot(slot.at);
+        if was_excused && written.timetable.next == slot {
+            let reopen = |gaps: &mut Gaps| gaps.remove_slot(slot);
             try_write_history(client, key, || alerts.gaps.change(client, key, Part::Gaps, reopen)).await?;
         }
         Ok(())

@@ -5,8 +5,7 @@
 
 use std::time::Duration;
 
-use super::blocker::{Blocker, Watched};
-use super::slot::Slot;
+use super::blocker::{Blocker, Waiter, Watched};
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
@@ -24,17 +23,17 @@ use crate::record::{Micros, micros};
 const TIME_TO_START: Duration = Duration::from_secs(10);
 
 /// Returns the first predecessor that hasn't succeeded for its latest slot at or before ours.
-pub(super) async fn first_unfinished(slot: &Slot) -> Result<Option<Blocker>> {
-    for predecessor in &slot.plan.after {
-        if let Some(blocker) = check(slot, predecessor).await? {
+pub(super) async fn first_unfinished(waiter: &Waiter<'_>) -> Result<Option<Blocker>> {
+    for predecessor in &waiter.plan.after {
+        if let Some(blocker) = check(waiter, predecessor).await? {
             return Ok(Some(blocker));
         }
     }
     Ok(None)
 }
 
-async fn check(slot: &Slot, job: &Key) -> Result<Option<Blocker>> {
-    let client = &slot.plan.client;
+async fn check(waiter: &Waiter<'_>, job: &Key) -> Result<Option<Blocker>> {
+    let client = &waiter.plan.client;
     let watched = Watched::new(client, job);
     let state = match State::read(client, job).await {
         Ok(Some(state)) => state,
@@ -51,12 +50,12 @@ async fn check(slot: &Slot, job: &Key) -> Result<Option<Blocker>> {
         return Ok(Some(Blocker::faulty(watched, Some(&state), fault)));
     };
 
-    let paired = schedule.slot_at(slot.at)?;
+    let paired = schedule.slot_at(waiter.period.start)?;
     // A schedule starts with the first slot after it was stored.
     let was_never_due = paired <= state.timetable.start.time();
     // A slot of the previous schedule then stands in for the paired one, unless it's closer to the slot before.
     let required = if was_never_due { paired.midpoint(schedule.slot_before(paired)?) } else { paired };
-    if !is_unsettled(&state, paired, slot.clock.now()) && has_succeeded(client, job, &state, required).await? {
+    if !is_unsettled(&state, paired, waiter.clock.now()) && has_succeeded(client, job, &state, required).await? {
         return Ok(None);
     }
 
@@ -69,7 +68,7 @@ async fn check(slot: &Slot, job: &Key) -> Result<Option<Blocker>> {
         let fault = "was added or moved after its slot: retry that job";
         return Ok(Some(Blocker::faulty(watched, Some(&state), fault)));
     }
-    Ok(Some(before_start(slot, watched, &state)))
+    Ok(Some(before_start(waiter, watched, &state)))
 }
 
 /// Whether an earlier success says nothing about the `paired` slot: an operator has repeated that slot, so far without
@@ -102,8 +101,8 @@ fn covers(state: &State, run: &RunRecord, required: Micros) -> bool {
 }
 
 /// Describes a predecessor that isn't running.
-fn before_start(slot: &Slot, watched: Watched, state: &State) -> Blocker {
-    let now = slot.clock.now();
+fn before_start(waiter: &Waiter<'_>, watched: Watched, state: &State) -> Blocker {
+    let now = waiter.clock.now();
     let timetable = &state.timetable;
     let starts_at = state.next_attempt(now).unwrap_or(timetable.next + timetable.spread);
     let is_starting = (starts_at..starts_at + micros(TIME_TO_START)).contains(&now) && !state.is_waiting_at(now);
@@ -111,7 +110,7 @@ fn before_start(slot: &Slot, watched: Watched, state: &State) -> Blocker {
     if is_starting {
         blocker.check_in = TIME_TO_START;
     } else if now < starts_at {
-        blocker.check_in = blocker.check_in.min(slot.clock.until(starts_at));
+        blocker.check_in = blocker.check_in.min(waiter.clock.until(starts_at));
     }
     blocker
 }

@@ -218,7 +218,7 @@ impl Scheduler {
                 }
             }
             Verdict::Behind(blocker) => {
-                sleep_for = sleep_for.min(blocker.sleep_time(&slot));
+                sleep_for = sleep_for.min(blocker.sleep_time(slot.time_left()));
                 if let Some(obstacle) = blocker.as_obstacle(&self.plan, slot.due_since) {
                     self.trouble.end_error_series();
                     self.trouble.note_obstacle(&self.plan, obstacle);
@@ -268,7 +268,7 @@ impl Scheduler {
             None => verdict,
             Some(Delay::Unsure(time)) => Verdict::Wait { time, why: Wait::Delay },
             Some(Delay::Behind(blocker)) => {
-                Box::pin(blocker.record(slot, state)).await?;
+                Box::pin(blocker.record(&slot.as_waiter(), state)).await?;
                 Verdict::Behind(blocker)
             }
         })

@@ -6,8 +6,7 @@ use tenure::Client;
 use tenure::internals::job::{Plan, Schedule};
 
 use super::mistakes::Mistake;
-use super::options::Options;
-use super::pipelines::Predecessor;
+use super::options::{Options, Predecessor};
 
 pub(crate) const DEFAULT_SHELL: &str = "/bin/sh";
 

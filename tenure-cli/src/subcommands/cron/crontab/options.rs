@@ -8,13 +8,21 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use tenure::internals::shorten_for_message;
 
-use super::pipelines::Predecessor;
 use super::placement::{Placement, parse_tag};
 use crate::shared::job_options::{KeepOutput, check_warn_after};
 use crate::shared::store::without_password;
 
 /// `tenure run` arguments that a comment must not contain, since the job's line supplies the schedule and the command.
 const SCHEDULE_OR_COMMAND_WORDS: [&str; 6] = ["--cron", "--every", "--command", "-c", "--exact-slot", "--"];
+
+/// A name in `--after`.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Predecessor {
+    /// As written.
+    pub(crate) name: String,
+    /// Whether it's an `--each-host` line of this file, so that each host follows its own job.
+    pub(crate) is_per_host: bool,
+}
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Options {

@@ -5,14 +5,6 @@ use std::collections::HashMap;
 use super::job::Job;
 use super::parser::Warning;
 
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Predecessor {
-    /// As written.
-    pub(crate) name: String,
-    /// Whether it's an `--each-host` line of this file, so that each host follows its own job.
-    pub(crate) is_per_host: bool,
-}
-
 #[derive(Default)]
 pub(super) struct Findings {
     pub(super) errors: Vec<Warning>,
