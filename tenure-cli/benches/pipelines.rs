@@ -69,7 +69,7 @@ struct Timing {
 
 impl Timing {
     fn for_jobs(jobs: usize) -> Self {
-        let time_to_store_jobs = 3 + jobs as u64 / 400;
+        let time_to_store_jobs = 4 + jobs as u64 / 200;
         let mut slot = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() + time_to_store_jobs;
         loop {
             if let Some(period) = (600..10_000_000).find(|period| slot.is_multiple_of(*period)) {
@@ -90,6 +90,13 @@ fn commands(redis: &Redis) -> f64 {
 fn measure(pipeline: Pipeline, interface: &str, redis: &Redis, timing: &Timing, started: impl Fn() -> usize) {
     let just_before = timing.slot - Duration::from_millis(100);
     sleep(just_before.duration_since(SystemTime::now()).expect("the jobs were set up before their slot"));
+    // A job that is first stored after the slot would never run it.
+    let stored = redis.command(&["EVAL", "return #redis.call('KEYS', '*:note:{job*')", "0"]);
+    assert_eq!(
+        stored.trim(),
+        pipeline.jobs().to_string(),
+        "the machine was too slow to store all jobs before their slot"
+    );
     let commands_before = commands(redis);
 
     let mut count = 0;
