@@ -11,8 +11,8 @@
 //!   `End`, which says whether to commit or roll back that SQL transaction and carries the response for the
 //!   coordinator.
 //!
-//! Our own statements are [`pipelined`] with their neighbours. The user's never are with each other, so none of
-//! them runs after an earlier one has failed or has affected the wrong number of rows.
+//! Our own statements are [`pipelined`] to save round trips. The user's statements are sent one at a time, so that none
+//! of them runs after an earlier one has failed or has affected the wrong number of rows.
 
 mod row_security;
 mod schema;
@@ -77,7 +77,7 @@ enum NewState<'a> {
 /// What a prepare reads once it has locked the fence row.
 struct BeforePrepare {
     newest: Fence,
-    /// The state of this transaction's share.
+    /// `None` if this transaction has no share here yet.
     state: Option<ShareState>,
     staged_by_older_hold: Option<Row>,
 }
@@ -238,11 +238,11 @@ impl PostgresParticipant {
         Ok(BeforePrepare { newest, state: share.map(|(state, _)| state), staged_by_older_hold })
     }
 
-    /// The rest of a prepare: runs the reserving statements, stages the work, and deletes finished shares of older
-    /// holds.
+    /// Completes a prepare: stages the work, deletes the finished shares of older holds, and runs the reserving
+    /// statements.
     ///
-    /// Refuses, and rolls back the SQL transaction, if the transaction was rolled back here, its token is stale, an
-    /// older hold left a share staged, or the work can't be done.
+    /// It refuses to prepare, and changes nothing, if the transaction has already been rolled back here, its fencing
+    /// token is stale, an older hold left a share staged, or the work can't be done.
     async fn check_and_stage(
         &self,
         tx: &Client,
@@ -299,9 +299,10 @@ impl PostgresParticipant {
         let mut begin_trial = "SAVEPOINT tenure_trial;".to_owned();
         let mut departure = None;
         if !work.reserve.is_empty() {
-            // `RESET ALL` also drops the settings of a pooler's `connect_query`, which the real step will have.
+            // Only reset when necessary. `RESET ALL` also drops the settings from a pooler's `connect_query`, so the
+            // dry run would lack settings that the real step has.
             if work.reserve.iter().any(Statement::changes_a_setting) {
-                // A pooler sets the encoding with `SET`, which `RESET` undoes.
+                // A pooler applies our client encoding with `SET`, so `RESET ALL` loses it and we have to restore it.
                 begin_trial += "RESET ALL; SET LOCAL client_encoding = 'UTF8';";
             }
             begin_trial += self.server.local_settings();
@@ -328,8 +329,9 @@ impl PostgresParticipant {
     }
 
     async fn reserve(&self, tx: &Client, work: &SqlWork) -> Result<Option<Departure>> {
-        // A dry run is pipelined behind its savepoint, and would take effect permanently if the reservation had ended
-        // our transaction with a `COMMIT`. This fails first in that case.
+        // If the user's statements included a `COMMIT`, our transaction is over. The dry run is sent without waiting
+        // for its savepoint, so it would then take effect for real. Creating a savepoint fails outside a transaction,
+        // which stops us before that can happen.
         const REQUIRE_TRANSACTION: &str = "SAVEPOINT tenure_trial; RELEASE SAVEPOINT tenure_trial";
         let require_transaction = async {
             let has_trial = !work.commit.is_empty() || !work.rollback.is_empty();
@@ -377,7 +379,8 @@ impl PostgresParticipant {
         Ok(())
     }
 
-    /// Explains the failure of one of the user's statements. The usual advice is about tenure's own tables.
+    /// Builds the error for one of the user's statements. For a missing table or privilege, `PostgresServer::explain`
+    /// would give misleading advice, because it assumes that the statement is about tenure's own tables.
     fn explain_work(&self, statement: &Statement, error: tokio_postgres::Error) -> Error {
         if lacks_parameters(&error) {
             return invalid(format!("{:?} needs more parameters than its {}", statement.sql, statement.params.len()));
@@ -401,7 +404,10 @@ impl PostgresParticipant {
         Error::new(self.server.explain(error).kind(), message)
     }
 
-    /// A record without the setting comes from an older version, which interpreted the URL differently.
+    /// Returns this participant with the search path that its URL gave the prepare.
+    ///
+    /// A record without a `search_path` setting was written by a client that replaced `"$user"` with the URL's user, so
+    /// its work must be settled with the same substitution.
     fn as_at_prepare(&self, site: &Site) -> Self {
         match site.search_path {
             Some(_) => self.clone(),
@@ -471,8 +477,9 @@ impl PostgresParticipant {
             };
         }
 
-        // The prepare may still arrive, and must be rejected by either a newer token or this tombstone. The tombstone
-        // also collides with a share that a policy hides, in which case Postgres rejects it.
+        // The prepare may still arrive, so leave a tombstone unless a newer fencing token would reject it anyway. Under
+        // row-level security, always write one: if a policy is hiding a staged share, the write conflicts with that row
+        // and fails, so we don't acknowledge a rollback that never ran.
         if newest_fence <= branch.fence || table_with_policies.is_some() {
             self.put_share(tx, branch, NewState::RolledBack).await?;
         }
@@ -482,8 +489,9 @@ impl PostgresParticipant {
 
 /// Sends the statements of `second` without waiting for the replies to `first`.
 ///
-/// A statement is sent on its first poll, so `first` must send all of its statements together to keep them in order.
-/// Its error wins, because it aborted the transaction and so caused any other.
+/// A statement is sent when its future is first polled. `first` must therefore send all of its statements before it
+/// awaits a reply, or those of `second` would overtake them. If both fail, this returns the error from `first`, because
+/// that one aborted the transaction and caused the other.
 async fn pipelined<A, B>(
     first: impl Future<Output = Result<A>>,
     second: impl Future<Output = Result<B>>,
@@ -492,14 +500,15 @@ async fn pipelined<A, B>(
     Ok((first?, second?))
 }
 
-/// Postgres reports too few parameters with the code that a pooler uses for a lost server, which would be retried.
+/// Whether a statement was given too few parameters. Postgres reports that with the same SQLSTATE that a pooler uses
+/// for a lost server connection, so it would otherwise be mistaken for a transient error and retried.
 fn lacks_parameters(error: &tokio_postgres::Error) -> bool {
     error.as_db_error().is_some_and(|error| {
         *error.code() == SqlState::PROTOCOL_VIOLATION && error.routine() == Some("exec_bind_message")
     })
 }
 
-/// Ends a step without changes, and tells the coordinator what happened to the work instead of its decision.
+/// Ends a step without changes, and reports a heuristic decision: what actually happened to the work.
 fn cannot_follow_decision(what_happened: HeuristicAction) -> End<Ack> {
     End::RollBack(Ack::Heuristic(what_happened))
 }
@@ -563,7 +572,8 @@ impl Participant for PostgresParticipant {
     }
 
     async fn forget(&self, branch: &Branch) -> Result<()> {
-        // Deletes the locks that have only finished shares and were unused for a week. No message arrives that late.
+        // Deletes the rows of locks that have been unused for a week and have only finished shares. Those rows are only
+        // there to reject a late prepare, and we assume that no message is delayed for that long.
         const DELETE_UNUSED_LOCKS: &str = "WITH gone AS (DELETE FROM tenure_share_fence AS f WHERE participant = $1
                 AND used < now() - interval '7 days' AND NOT EXISTS (SELECT FROM tenure_share AS s
                     WHERE s.participant = f.participant AND s.lock = f.lock AND s.finished IS NULL)
@@ -593,14 +603,15 @@ impl Participant for PostgresParticipant {
                 let deleted = tx.execute_typed(DELETE_UNUSED_LOCKS, &[(&self.name, Type::TEXT)]).await;
                 deleted.map(End::Commit).map_err(|error| self.server.explain(error))
             };
-            // The cleanup is best effort.
+            // The share has already been forgotten, and a later sweep deletes whatever this one misses.
             let _ = self.server.transact(sweep).await;
         }
         Ok(())
     }
 
     async fn list(&self, lock: Option<&str>) -> Result<Vec<Share>> {
-        // Without any share, the outer join returns one row of NULLs, so that the flag needs no further round trip.
+        // The outer join returns a row even if there are no shares, so we always get `has_row_security` without a
+        // second round trip. That row's other columns are NULL.
         let list = format!(
             "SELECT has_row_security, id, lock, fence, state FROM (SELECT {HAS_ROW_SECURITY}) flag
             LEFT JOIN tenure_share ON participant = $1 AND finished IS NULL AND lock = COALESCE($2, lock)

@@ -1,4 +1,4 @@
-//! Keeps row-level security from making a share look absent.
+//! Prevents a share that row-level security hides from being mistaken for a missing one.
 //!
 //! The catalog shows whether a user lacks a policy, but not which rows a policy's condition allows. So only a user who
 //! isn't subject to row-level security can tell that work is lost.
@@ -11,12 +11,14 @@ use super::PostgresParticipant;
 use super::schema::ShareTable;
 use crate::participant::Branch;
 
-/// A column that says whether the policies need to be read, which saves most users a statement.
+/// An SQL column that says whether row-level security applies to the user on either table. Adding it to another query
+/// saves a round trip in the common case, where it doesn't apply and there are no policies to check.
 pub(super) const HAS_ROW_SECURITY: &str = "(row_security_active(to_regclass('tenure_share'))
     OR row_security_active(to_regclass('tenure_share_fence'))) IS TRUE AS has_row_security";
 
 impl PostgresParticipant {
-    /// No step relies on `DELETE`. Without a policy for it, old rows just accumulate.
+    /// Fails unless the user has policies for reading and writing both tables. A `DELETE` policy isn't required,
+    /// because the only effect of a missing one is that old rows accumulate.
     pub(super) async fn require_policies_for_step(&self, tx: &Client) -> Result<()> {
         let query = RowSecurity::query(&["tenure_share", "tenure_share_fence"]);
         let row = tx.query_typed_one(&query, &[]).await.map_err(|error| self.server.explain(error))?;

@@ -1,7 +1,11 @@
 //! Makes sure that a commit or rollback works in the same schemas as its prepare.
 //!
-//! A record usually has the prepare's search path, as both a setting and a list of schemas. Version 0.1.6 stores only
-//! the list. Earlier ones store neither, so the catalog must show that only one schema fits the share and its work.
+//! Tenants often have identically named tables in different schemas, so the wrong search path would silently apply one
+//! tenant's work to another's data.
+//!
+//! A record normally stores both the prepare's `search_path` setting and the schemas that it resolved to. An older
+//! record may have only the schemas, or neither. If it has neither, we only proceed when the catalog shows that the
+//! share and each name in its work can be in just one schema.
 
 use std::collections::BTreeSet;
 
@@ -19,17 +23,20 @@ const TABLES: &str = "('tenure_share', 'tenure_share_fence')";
 /// What is known about the search path of a prepare.
 #[derive(Clone, Copy)]
 pub(super) enum Origin<'a> {
-    /// The caller prepared with this participant.
+    /// The transaction was prepared through this participant, so the path is already right.
     Here,
+    /// The record has the prepare's schemas, and usually its `search_path` setting too.
     Recorded {
         schemas: &'a [String],
         setting: Option<&'a str>,
-        /// If the record has no setting, use the participant's own: it's either the application's, or an operator
-        /// supplied it for this transaction.
+        /// Whether the participant's own setting can stand in for a missing one. It can if the application built the
+        /// participant, or if an operator supplied the path for this transaction.
         trusts_own_setting: bool,
     },
-    /// An operator claims that it was this participant's. We only refuse if the work was prepared elsewhere.
+    /// The record has no schemas, but an operator says that the prepare used this participant's path. We believe them,
+    /// unless we find the prepared share in another schema.
     Claimed,
+    /// The record has no schemas, so the catalog has to rule out every other path.
     Unknown,
 }
 
@@ -52,11 +59,12 @@ impl<'a> Origin<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RoleChange {
     Safe,
-    /// The step only knows the prepare's schemas, and their setting may resolve differently under another role.
+    /// The step has the prepare's schemas, but can't use its setting. That setting may have contained `"$user"`, in
+    /// which case the work expects a role change to switch schemas too.
     Unsafe,
 }
 
-/// A `tenure_share` table.
+/// One of the database's `tenure_share` tables. Each schema can have its own.
 pub(super) struct ShareTable {
     pub(super) schema: String,
     /// Our search path resolves to this table.
@@ -65,24 +73,26 @@ pub(super) struct ShareTable {
     pub(super) is_on_path: bool,
     /// Row-level security applies to the user, even if its policies allow all rows.
     pub(super) has_row_security: bool,
-    /// Covers this table and the fence table in the same schema.
+    /// The user's policies on this table, and on the `tenure_share_fence` table in the same schema.
     row_security: RowSecurity,
 }
 
-/// The traces of a transaction in a schema, from weakest to strongest.
+/// How strongly a schema's rows suggest that a transaction was prepared there, from weakest to strongest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Evidence {
     Nothing,
-    /// The schema has seen the lock, or we aren't allowed to check.
+    /// The schema has a fence row for the lock, or the user isn't allowed to check.
     Possible,
-    /// An older version may have left one in the wrong schema.
+    /// The schema has a rolled-back share. That isn't proof, because a rollback also writes one where it finds no
+    /// share, and an older client may have run that rollback in the wrong schema.
     Tombstone,
+    /// The schema has a staged or committed share.
     Prepared,
 }
 
 impl ShareTable {
-    /// Returns one row per such table in the database. `row_security` is an SQL expression that yields a
-    /// [`RowSecurity`] as JSON.
+    /// Builds a query that returns one row for each `tenure_share` table in the database. `row_security` is an SQL
+    /// expression that yields a [`RowSecurity`] as JSON.
     fn query(row_security: &str) -> String {
         format!(
             "SELECT nspname::text, pg_table_is_visible(c.oid),
@@ -111,8 +121,11 @@ impl ShareTable {
 }
 
 impl PostgresParticipant {
-    /// Fails unless the share belongs here, and applies the prepare's search path if possible. Must run before the step
-    /// writes its fence row, which counts as evidence.
+    /// Checks that this connection resolves to the schemas of the prepare, and switches to the prepare's `search_path`
+    /// setting if that resolves to them too.
+    ///
+    /// This must run before the step writes its fence row. Otherwise the step would find its own row, and take it as
+    /// [`Evidence`] that it's in the right schema.
     pub(super) async fn enter_schemas(&self, tx: &Client, origin: Origin<'_>, branch: &Branch) -> Result<RoleChange> {
         let explain = |error| self.server.explain(error);
         match origin {
@@ -157,7 +170,8 @@ impl PostgresParticipant {
         branch: &Branch,
         statements: &[Statement],
     ) -> Result<()> {
-        // The setting changes even if the work names the role that the recovering user already has.
+        // `current_user` alone would miss a `SET ROLE` to the role that recovery already runs as, although that was a
+        // real change for the application. The `role` setting reveals it.
         const ROLE: &str = "SELECT ARRAY[current_user::text, current_setting('role')]";
         let read_role = async || -> Result<Vec<String>> {
             Ok(tx.query_typed_one(ROLE, &[]).await.map_err(|error| self.server.explain(error))?.get(0))
@@ -173,7 +187,8 @@ impl PostgresParticipant {
         Ok(())
     }
 
-    /// Fails if the share is further down the search path, because our table was created after the prepare.
+    /// Fails if the share is in a table that ours shadows. That happens when `tenure_share` is created in an earlier
+    /// schema of the search path after the prepare, and the share would otherwise be reported as lost.
     pub(super) async fn check_no_share_is_hidden(
         &self,
         tx: &Client,
@@ -184,7 +199,9 @@ impl PostgresParticipant {
         let Some(ours) = tables.iter().find(|table| table.is_ours) else { return Ok(()) };
 
         for other in tables.iter().filter(|table| table.is_on_path && !table.is_ours) {
-            // An application can't have staged work in a table that it can't access, such as a tenant in `public`.
+            // If row-level security hides this table's rows, an operator can't rule out that the share is among them.
+            // The application can, because it couldn't have staged work there. It typically sees such a table when
+            // another tenant lives in `public`.
             if other.may_select && other.row_security.hides("tenure_share") && !origin.is_program() {
                 other.row_security.require(&["SELECT"], self.server.location())?;
             }
@@ -195,7 +212,8 @@ impl PostgresParticipant {
         Ok(())
     }
 
-    /// The table that has or would get the share, or `None` if the database has none. Fails if several are possible.
+    /// Finds the table that the transaction's share belongs in, whether or not the share exists yet. Returns `None` if
+    /// the database has no share table, and fails if the evidence doesn't single one out.
     pub(super) async fn only_table(&self, tx: &Client, branch: &Branch) -> Result<Option<ShareTable>> {
         let (_, mut tables) = self.possible_tables(tx, branch).await?;
         match tables.as_slice() {
@@ -213,7 +231,7 @@ impl PostgresParticipant {
 
     pub(super) async fn share_tables(&self, tx: &Client) -> Result<Vec<ShareTable>> {
         let explain = |error| self.server.explain(error);
-        // Users who aren't subject to row-level security don't need access to `pg_policy`.
+        // Only read the policies if row-level security applies, so that other users don't need access to `pg_policy`.
         let mut rows = tx.query_typed(&ShareTable::query("'[]'::text"), &[]).await.map_err(explain)?;
         if rows.iter().any(|row| row.get("needs_policies")) {
             let row_security = RowSecurity::json_where(&format!("schema_id = n.oid AND table_name IN {TABLES}"));
@@ -222,7 +240,7 @@ impl PostgresParticipant {
         rows.iter().map(ShareTable::of_row).collect()
     }
 
-    /// The strongest evidence of the transaction, and the tables that have it.
+    /// Returns the strongest evidence of the transaction in any table, and all the tables with evidence that strong.
     async fn possible_tables(&self, tx: &Client, branch: &Branch) -> Result<(Evidence, Vec<ShareTable>)> {
         let mut tables = Vec::new();
         for table in self.share_tables(tx).await? {
@@ -257,8 +275,10 @@ impl PostgresParticipant {
         })
     }
 
-    /// The schemas of the tables and functions that our share's statements refer to, including through functions and
-    /// triggers. Fails if a name is ambiguous. Any word counts as a name, so this errs on the side of refusing.
+    /// Returns the schemas of the tables and functions that `statements` refer to, directly or through functions and
+    /// triggers. Fails if a name exists in more than one schema.
+    ///
+    /// The SQL isn't parsed. Every word is treated as a possible name, so this errs on the side of refusing.
     pub(super) async fn schemas_of_work(
         &self,
         tx: &Client,
@@ -281,7 +301,8 @@ impl PostgresParticipant {
             let rows = tx.query_typed(OBJECTS, &[(&names, Type::TEXT_ARRAY)]).await.map_err(explain)?;
             seen.extend(names.drain(..));
             for row in rows {
-                // The share's schema proves nothing: one earlier in the path may have gained its `tenure_share` later.
+                // Don't break a tie in favour of the share's schema. The prepare's path may have started with another
+                // schema, which had the work's tables but no `tenure_share` at the time.
                 let schemas: Vec<String> = row.get("schemas");
                 if schemas.len() > 1 {
                     let name: &str = row.get("name");
@@ -358,7 +379,7 @@ fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// Each word of the SQL that the search path might resolve.
+/// Returns every word in `sql` that Postgres might look up on the search path.
 fn unqualified_names(sql: &str) -> BTreeSet<String> {
     let is_in_word = |letter: char| letter.is_ascii_alphanumeric() || !letter.is_ascii() || "_$.".contains(letter);
     let mut names = BTreeSet::new();

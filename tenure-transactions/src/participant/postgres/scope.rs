@@ -1,15 +1,18 @@
-//! Detects work that sets the search path or role in `reserve`, but forgets to do so in a later step.
+//! Detects work that sets the search path or role in `reserve`, but forgets to do so in `commit` or `rollback`.
+//!
+//! Each step is its own SQL transaction, so a `SET LOCAL` doesn't carry over. Such work would reserve in one tenant's
+//! tables, and then commit in another's.
 
 use tenure::Result;
 use tokio_postgres::Client;
 
 use crate::invalid;
 
-/// Where and as whom statements run.
+/// The settings that determine which tables an unqualified name refers to.
 pub(super) struct Scope {
     search_path: String,
     role: String,
-    /// The OID of the `tenure_share` that a statement could write.
+    /// The OID of the `tenure_share` table that these settings resolve to, if the role may insert into it.
     share_table: Option<u32>,
 }
 
@@ -22,19 +25,20 @@ impl Scope {
     }
 }
 
-/// A reservation that left the participant's scope.
+/// The scopes before and after a `reserve` that switched to another tenant.
 pub(super) struct Departure {
     from: Scope,
     to: Scope,
 }
 
 impl Departure {
-    /// A change that keeps our table reachable doesn't count. Every release accepts such work, and it may be correct.
+    /// Returns `None` if the same `tenure_share` table is still writable. The work then probably changed a setting
+    /// without leaving its tenant, and rejecting it could break a correct program.
     pub(super) fn between(from: Scope, to: Scope) -> Option<Self> {
         (from.share_table != to.share_table).then_some(Self { from, to })
     }
 
-    /// Fails if the dry run of `step` stayed in the original scope.
+    /// Fails if `trial`, the scope after the dry run of `step`, shows that the step didn't repeat the switch.
     pub(super) fn check(&self, step: &str, trial: &Scope) -> Result<()> {
         let Self { from, to } = self;
         let setting = if to.search_path != from.search_path && trial.search_path == from.search_path {

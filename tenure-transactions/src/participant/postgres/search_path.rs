@@ -13,7 +13,7 @@ pub(super) struct SearchPath {
 }
 
 impl SearchPath {
-    /// The path that `server`'s transactions start with.
+    /// Reads the search path that transactions on `server` start with.
     pub(super) async fn of(server: &PostgresServer) -> tenure::Result<Self> {
         Ok(Self::of_row(&server.read(READ, &[]).await?[0]))
     }
@@ -34,14 +34,15 @@ impl SearchPath {
         Self::read(tx).await
     }
 
-    /// Extra schemas at the end can't shadow a table, so they're allowed.
+    /// Whether this path starts with the `recorded` schemas, in the same order. Any further schemas are harmless,
+    /// because they can't shadow a table in an earlier one.
     pub(super) fn leads_to(&self, recorded: &[String]) -> bool {
         let mut ours = self.schemas.iter();
         recorded.iter().filter(|name| !is_temporary(name)).all(|name| ours.next() == Some(name))
     }
 }
 
-/// `pg_temp` resolves to a different schema in each session, or to none.
+/// Temporary schemas are left out of comparisons, because `pg_temp` resolves differently in every session.
 fn is_temporary(schema: &str) -> bool {
     schema.starts_with("pg_temp_")
 }

@@ -1,4 +1,7 @@
-//! One participant for all tenants of a database. Only meant for `tenure tx recover`, and not a stable API.
+//! A participant that recovers the transactions of every tenant in a database, where each tenant has its own schema.
+//!
+//! An application connects once per tenant, but `tenure tx recover` has only one URL for each participant name, so it
+//! has to switch the search path for each transaction. This is only meant for the CLI, and is not a stable API.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,13 +22,18 @@ use crate::{TransactionId, invalid};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Tenants {
-    /// Only the URL's schemas. The operator vouches for them in this transaction, unless its record names them.
+    /// Only those on the search path that the operator put in the URL.
+    ///
+    /// The id is set if the operator supplied that path for one particular transaction. We then take their word that
+    /// the transaction was prepared with it, unless the record or the staged work shows otherwise.
     OfUrl(Option<TransactionId>),
-    /// Each transaction's own schemas.
+    /// Whichever schemas each transaction was prepared in. The fields say where to look when listing shares.
     OfRecords {
-        /// All shares are listed under these search paths, where `None` is an unknown one.
+        /// The search paths in the journal's records, with `None` for a record that has none. Every share in the
+        /// tables that they resolve to is listed.
         paths: BTreeSet<Option<Vec<String>>>,
-        /// The shares of these transactions are listed in every readable schema.
+        /// The transactions that the journal or the operator has named. In any other table, only their shares are
+        /// listed, because the rest may belong to another journal and would be mistaken for orphans.
         ids: BTreeSet<TransactionId>,
     },
 }
@@ -35,12 +43,13 @@ pub enum Tenants {
 pub struct PostgresTenants {
     base: PostgresParticipant,
     tenants: Tenants,
-    /// Where each share was listed or settled, so that `forget` touches no other tenant.
+    /// The tenant in which each share was listed or settled. `forget` isn't given a search path, and must not write
+    /// to another tenant's tables.
     found: Arc<Mutex<BTreeMap<TransactionId, PostgresParticipant>>>,
 }
 
 impl PostgresTenants {
-    /// All tenants share the connections of `base`.
+    /// Creates a participant that uses the connection pool of `base` for every tenant.
     pub fn new(base: PostgresParticipant, tenants: Tenants) -> Self {
         Self { base, tenants, found: Arc::default() }
     }
@@ -49,7 +58,9 @@ impl PostgresTenants {
         PostgresParticipant { server: self.base.server.in_schemas(schemas), ..self.base.clone() }
     }
 
-    /// Proposes a search path for a record without one. The step itself checks it again.
+    /// Infers a search path for a record that has none: the share's schema, then the schemas that its work refers to.
+    ///
+    /// The catalog may change after this returns, so the commit or rollback repeats the checks in its own transaction.
     async fn infer_search_path(&self, branch: &Branch, decision: Decision) -> Result<Vec<String>> {
         let base = &self.base;
         let table = base.server.transact(async |tx| base.only_table(tx, branch).await.map(End::RollBack)).await?;
@@ -61,13 +72,14 @@ impl PostgresTenants {
             base.schemas_of_work(tx, branch, statements).await.map(End::RollBack)
         };
         path.extend(base.server.in_schemas(&path).transact(read_work).await?);
-        // The usual path may have types and operators that the work needs.
+        // Only tables and functions were looked up, but the work may also need types and operators from the default
+        // path.
         path.extend(SearchPath::of(&base.server).await?.schemas);
         Ok(path)
     }
 
-    /// One participant per share table. A table that no record points to may belong to another journal, so it's paired
-    /// with the only ids that count there.
+    /// Returns a participant for each `tenure_share` table to list, along with the ids to restrict that listing to, if
+    /// any. See [`Tenants::OfRecords`].
     async fn listed_tenants(&self) -> Result<Vec<(PostgresParticipant, Option<&BTreeSet<TransactionId>>)>> {
         let Tenants::OfRecords { paths, ids } = &self.tenants else { return Ok(vec![(self.base.clone(), None)]) };
         let base = &self.base;
@@ -81,7 +93,7 @@ impl PostgresTenants {
                     schemas.extend(path.iter().find(|name| tables.iter().any(|table| table.schema == **name)))
                 }
                 (None, Some(table)) => schemas.extend([&table.schema]),
-                // Listing will fail and report the missing table.
+                // The database has no share table. Let the listing fail, so that the operator learns that it's missing.
                 (None, None) if tables.is_empty() => return Ok(vec![(self.base.clone(), None)]),
                 (None, None) => schemas.extend(tables.iter().map(|table| &table.schema)),
             }
