@@ -47,6 +47,9 @@
 //! `dev/models/` directory check it under every ordering of events.
 
 mod order;
+#[cfg(feature = "internals")]
+#[doc(hidden)]
+pub mod orphan;
 mod outcome;
 mod record;
 mod recover;

@@ -363,6 +363,35 @@ impl Coordinator {
             }
         }
     }
+
+    /// Settles work that's still staged although its record is done, as after restoring a participant's backup.
+    ///
+    /// Returns the participants that failed, each with its error.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, only some participants may have applied the decision. It's safe to call this again.
+    #[cfg(feature = "internals")]
+    #[doc(hidden)]
+    pub async fn repeat_decision(&self, record: &TransactionRecord) -> Vec<(String, Error)> {
+        let mut failures = Vec::new();
+        for participant in &self.participants {
+            let repeat = async {
+                let shares = participant.list(Some(&record.branch.lock)).await?;
+                let is_staged =
+                    shares.iter().any(|share| share.branch == record.branch && share.state == ShareState::Staged);
+                if is_staged && let Some(decision) = record.decision {
+                    let site = record.sites.get(participant.name()).cloned().unwrap_or_default();
+                    participant.settle_at(&site, &record.branch, decision).await?;
+                }
+                Ok(())
+            };
+            if let Err(error) = repeat.await {
+                failures.push((participant.name().to_owned(), error));
+            }
+        }
+        failures
+    }
 }
 
 fn unclosed_error(outcome: &TransactionOutcome, denial: Error) -> Error {

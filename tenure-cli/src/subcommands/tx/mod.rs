@@ -1,6 +1,5 @@
 //! `tenure tx`: shows the transactions and sagas in a journal, and settles unfinished transactions.
 
-mod orphan;
 mod participants;
 mod recover;
 mod summary;
@@ -11,7 +10,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use tenure::internals::shorten_for_message;
 use tenure_fence::FenceTable;
-use tenure_transactions::coordinator::{Decision, TransactionRecord};
+use tenure_transactions::coordinator::{Decision, TransactionRecord, orphan};
 use tenure_transactions::journal::{Journal, PostgresJournal, open_journal};
 use tenure_transactions::participant::PostgresParticipant;
 use tenure_transactions::{Coordinator, TransactionId};

@@ -15,7 +15,7 @@ use crate::shared::output::Output;
 /// The participants that we could reach.
 pub(super) struct Connected {
     pub(super) coordinator: Coordinator,
-    pub(super) participants: Vec<Box<dyn Participant>>,
+    pub(super) has_participants: bool,
     /// Whether a participant that the operator asked for is unreachable.
     pub(super) has_failed: bool,
     pub(super) unreachable: BTreeSet<String>,
@@ -53,7 +53,7 @@ impl Connected {
         out: Output,
     ) -> Result<Self> {
         let mut connected =
-            Self { coordinator, participants: Vec::new(), has_failed: false, unreachable: BTreeSet::new() };
+            Self { coordinator, has_participants: false, has_failed: false, unreachable: BTreeSet::new() };
         for (name, known) in collect(records, given)? {
             let url = match (&known.given_url, Vec::from_iter(&known.locations).as_slice()) {
                 (Some(url), _) => url.clone(),
@@ -101,9 +101,9 @@ impl Connected {
         }
     }
 
-    fn add(&mut self, participant: impl Participant + Clone) -> tenure::Result<()> {
-        self.coordinator = self.coordinator.clone().participant(participant.clone())?;
-        self.participants.push(Box::new(participant));
+    fn add(&mut self, participant: impl Participant) -> tenure::Result<()> {
+        self.coordinator = self.coordinator.clone().participant(participant)?;
+        self.has_participants = true;
         Ok(())
     }
 }

@@ -6,13 +6,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure_transactions::coordinator::{Decision, Recovered, TransactionOutcome, TransactionRecord};
+use tenure_transactions::coordinator::{Decision, Recovered, TransactionOutcome, TransactionRecord, orphan};
 use tenure_transactions::journal::{Entry, Journal};
-use tenure_transactions::participant::{HeuristicAction, ShareState};
+use tenure_transactions::participant::HeuristicAction;
 use tenure_transactions::saga::{SagaState, SagaStatus};
 use tenure_transactions::{Coordinator, TransactionId};
 
-use super::orphan;
 use super::participants::{Connected, name_and_url};
 use super::summary::{Summary, summary_table};
 use crate::shared::exit::{Failure, Result, STORE};
@@ -53,12 +52,14 @@ pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, ou
     let mut recovered = Recovered::default();
     match (options.id, options.decision) {
         (Some(id), Some(decision)) => {
-            recovered.outcomes.push(orphan::settle(&*journal, &connected, id, notes.first(), decision).await?)
+            let outcome =
+                orphan::settle(&connected.coordinator, id, notes.first(), decision, &connected.unreachable).await?;
+            recovered.outcomes.push(outcome);
         }
         (Some(id), None) => {
             recovered.outcomes.push(connected.coordinator.resolve(id).await?);
             if let Some(record) = records.iter().find(|record| record.done) {
-                recovered.away = repeat_decision(&connected, record).await;
+                recovered.away = connected.coordinator.repeat_decision(record).await;
             }
         }
         (None, _) => recovered = connected.coordinator.recover_older(options.older).await?,
@@ -81,7 +82,7 @@ pub(super) async fn recover(journal: Arc<dyn Journal>, options: Recovery<'_>, ou
     }
     if recovered.outcomes.is_empty() && !out.json {
         out.say(if left_alone.is_empty() { "there is nothing to settle" } else { "nothing was settled" });
-        if connected.participants.is_empty() {
+        if !connected.has_participants {
             out.say("no participants were checked for work that has no record: list them with --participant");
         }
     }
@@ -108,7 +109,7 @@ async fn read_entries(journal: &dyn Journal, options: &Recovery<'_>) -> Result<V
                     "{} has no record of the transaction {id}: {why} run {}{}",
                     journal.location(),
                     orphan::recovery_command(id, note.as_ref()),
-                    orphan::hidden_record_warning(journal, note.as_ref())
+                    hidden_record_warning(journal, note.as_ref())
                 );
                 return Err(tenure::Error::new(tenure::ErrorKind::Missing, message).into());
             }
@@ -117,25 +118,14 @@ async fn read_entries(journal: &dyn Journal, options: &Recovery<'_>) -> Result<V
     Ok(entries)
 }
 
-/// Settles work that's still staged although its record is done, as after restoring a backup. Returns the failures.
-async fn repeat_decision(connected: &Connected, record: &TransactionRecord) -> Vec<(String, tenure::Error)> {
-    let mut failures = Vec::new();
-    for participant in &connected.participants {
-        let repeat = async {
-            let shares = participant.list(Some(&record.branch.lock)).await?;
-            let is_staged =
-                shares.iter().any(|share| share.branch == record.branch && share.state == ShareState::Staged);
-            if is_staged && let Some(decision) = record.decision {
-                let site = record.sites.get(participant.name()).cloned().unwrap_or_default();
-                participant.settle_at(&site, &record.branch, decision).await?;
-            }
-            Ok(())
-        };
-        if let Err(error) = repeat.await {
-            failures.push((participant.name().to_owned(), error));
-        }
+/// A warning to append to [`orphan::recovery_command`] if the record may merely be hidden, in which case a decision
+/// could contradict it.
+fn hidden_record_warning(journal: &dyn Journal, noted: Option<&TransactionRecord>) -> &'static str {
+    if noted.is_some() || !journal.location().starts_with("postgres") {
+        return "";
     }
-    failures
+    ". But if tenure_journal has row-level security, a policy may hide the record: don't decide until the table's \
+     owner has confirmed that no row has this id"
 }
 
 /// Describes the unfinished transactions that were too recent to recover.
@@ -241,7 +231,7 @@ fn report(journal: &dyn Journal, recovered: &Recovered, notes: &[TransactionReco
             branch.id,
             branch.lock,
             orphan::recovery_command(branch.id, noted),
-            orphan::hidden_record_warning(journal, noted)
+            hidden_record_warning(journal, noted)
         );
         out.error(&message);
     }
