@@ -50,7 +50,9 @@ async fn downtime_an_outage_and_a_held_lock_each_leave_a_gap_and_raise_one_alert
     let machines = [(); 3].map(|()| world.machine(0));
     let _tasks = machines.each_ref().map(|(client, _)| schedule(minutely(client), &log, 0));
     sleep(20).await;
-    alerts.assert_are(&["the slot 2025-01-01T00:01:00Z and those up to 2025-01-01T00:02:00Z did not begin in time: the cause is unknown"]);
+    alerts.assert_are(&[
+        "the slot 2025-01-01T00:01:00Z and those up to 2025-01-01T00:02:00Z didn't start in time: the cause is unknown",
+    ]);
 
     for (fault, time) in [(Fault::Refuse, 160), (Fault::None, 20)] {
         machines.iter().for_each(|(_, link)| link.fault(fault));

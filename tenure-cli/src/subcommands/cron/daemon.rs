@@ -169,7 +169,7 @@ impl Daemon<'_> {
         let parallel = options.parallel.unwrap_or(if is_postgres { PARALLEL_ON_POSTGRES } else { PARALLEL });
         let runner = Runner::new(client.clone(), log, alerts, Runs::new(store, log, parallel));
         let file = options.file().display();
-        log.event("started", &format!("keeping {} of {file} on {}", loaded.summary(), store.name().place()));
+        log.event("started", &format!("scheduling {} from {file} on {}", loaded.summary(), store.name().place()));
         withheld::report(&loaded, alerts, log);
 
         let listing = Listing::new(&runner, options, self.reloader.tags, loaded.clone());

@@ -85,7 +85,7 @@ impl<'a> Outage<'a> {
         let is_still_down = answer.is_err_and(|error| error.is_transient());
         if !is_still_down {
             self.noticed_by.replace(None);
-            self.log.event("store-up", "the store answers again");
+            self.log.event("store-up", "the store is back");
         }
     }
 }

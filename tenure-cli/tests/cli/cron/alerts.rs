@@ -23,7 +23,7 @@ fn start<'a>(store: &'a Store, machine: &'a str) -> Daemon<'a> {
     let mut command = store.line("cron --tz=UTC shop");
     command.arg(HOOK);
     let daemon = Daemon::of(store, machine, command);
-    daemon.wait_for("keeping");
+    daemon.wait_for("scheduling");
     daemon
 }
 
@@ -366,7 +366,7 @@ fn a_clock_that_is_behind_for_a_while_loses_no_alert() {
             .output()
             .unwrap();
     }
-    assert!(read(&store, "hooks").contains("did not begin in time"));
+    assert!(read(&store, "hooks").contains("didn't start in time"));
 }
 
 #[test]

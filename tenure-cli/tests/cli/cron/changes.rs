@@ -66,7 +66,7 @@ fn two_daemons_report_each_change_once_and_the_hook_of_a_line_wins() {
     wait_for_lines(&store, "changes", 2);
     wait_for_lines(&store, "own", 2);
     for daemon in &mut daemons {
-        daemon.wait_for("keeping");
+        daemon.wait_for("scheduling");
         daemon.stop();
     }
     assert_eq!(read(&store, "changes"), "x failing 1 exit code 1\nx recovered 2 a run has succeeded\n");

@@ -27,7 +27,7 @@ fn three_machines_run_each_slot_once_and_in_silence() {
     let store = Store::redis();
     write(&store, "@every 1s echo a $TENURE_SLOT >> runs\n@every 1s echo b $TENURE_SLOT >> runs");
     let mut daemons = ["web1", "web2", "web3"].map(|machine| Daemon::of(&store, machine, store.line("cron shop -q")));
-    daemons.iter().for_each(|daemon| daemon.wait_for("keeping 2 jobs"));
+    daemons.iter().for_each(|daemon| daemon.wait_for("scheduling 2 jobs"));
     wait_for_lines(&store, "runs", read(&store, "runs").lines().count() + 6);
     daemons[..2].iter_mut().for_each(Daemon::stop);
     wait_for_lines(&store, "runs", read(&store, "runs").lines().count() + 2);
@@ -35,7 +35,7 @@ fn three_machines_run_each_slot_once_and_in_silence() {
     assert_no_line_repeats(&read(&store, "runs"));
     for said in daemons.iter().map(|daemon| daemon.stdout() + &daemon.stderr()) {
         // A busy machine really misses a slot of one second.
-        let is_expected = |line: &str| ["keeping", "stopping", "is overdue"].iter().any(|word| line.contains(word));
+        let is_expected = |line: &str| ["scheduling", "stopping", "is overdue"].iter().any(|word| line.contains(word));
         assert!(said.lines().all(is_expected), "{said}");
     }
 }
@@ -82,7 +82,7 @@ fn the_options_for_all_lines_keep_the_output_and_give_way_to_the_hook_of_a_line(
 fn a_reload_warns_if_a_paused_job_leaves_the_file() {
     let store = Store::sqlite();
     let mut daemon = yearly(&store, "", &[("active", "true"), ("paused", "true")]);
-    daemon.wait_for("keeping");
+    daemon.wait_for("scheduling");
     assert_eq!(store.code(&["jobs", "pause", "paused"]), 0);
     write(&store, "@yearly edited");
     daemon.signal(Signal::HUP);
@@ -202,7 +202,7 @@ fn a_second_machine_waits_for_the_delay_after_the_failure_of_the_first() {
             &[(&comment, &format!("date +\\%s.\\%N >> runs; {WAIT}; date +\\%s.\\%N >> runs; false"))],
         );
         let second = Daemon::of(&store, "web2", store.line("cron shop"));
-        second.wait_for("keeping");
+        second.wait_for("scheduling");
         wait_for_lines(&store, "runs", 1);
         fs::write(store.path("end"), "").unwrap();
         wait_for_lines(&store, "runs", 3);
@@ -272,7 +272,7 @@ fn a_run_that_outlives_its_daemon_does_not_blame_it_for_a_later_term() {
 fn usr2_reloads_and_a_stray_signal_is_only_logged() {
     let store = Store::sqlite();
     let mut daemon = Daemon::start(&store, "@yearly true");
-    daemon.wait_for("keeping");
+    daemon.wait_for("scheduling");
     for (signal, said) in
         [(Signal::USR2, "reloaded"), (Signal::USR1, "ignored SIGUSR1"), (Signal::ALARM, "ignored SIGALRM")]
     {
@@ -307,7 +307,7 @@ fn only_the_machine_that_makes_an_attempt_logs_its_start_and_its_end() {
     let store = Store::redis();
     write(&store, "# tenure: x\n@every 1s echo $TENURE_SLOT | tee -a runs >> $MACHINE; exit 3");
     let mut daemons = ["web1", "web2"].map(|machine| Daemon::of(&store, machine, store.line("cron shop --json")));
-    daemons.iter().for_each(|daemon| daemon.wait_for("keeping"));
+    daemons.iter().for_each(|daemon| daemon.wait_for("scheduling"));
     wait_for_lines(&store, "runs", 2);
     for daemon in &mut daemons {
         daemon.stop();
@@ -348,7 +348,7 @@ fn it_outlasts_an_outage_at_its_start_and_a_later_one() {
     let before = read(&store, "runs").lines().count();
     link.accept_new();
     wait_for_lines(&store, "runs", before + 2);
-    daemon.wait_for("the store answers again");
+    daemon.wait_for("the store is back");
     assert_no_line_repeats(&read(&store, "runs"));
     assert_eq!(daemon.stdout(), "");
 }
@@ -439,7 +439,7 @@ fn jobs_go_on_after_an_upgrade_has_removed_the_program() {
     let mut command = Command::new(folder.path().join("tenure"));
     command.args(["cron", "--store", &store.url, "shop"]).current_dir(store.dir.path());
     let daemon = Daemon::of(&store, "web1", command);
-    daemon.wait_for("keeping");
+    daemon.wait_for("scheduling");
     folder.close().unwrap();
     wait_for_lines(&store, "runs", read(&store, "runs").lines().count() + 2);
 }

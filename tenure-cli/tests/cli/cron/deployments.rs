@@ -25,7 +25,7 @@ fn in_service(store: &Store, mut command: Command) -> Command {
 /// Starts a daemon, and waits until it keeps its jobs.
 fn start(store: &Store, command: Command) -> Daemon<'_> {
     let daemon = Daemon::of(store, "web1", in_service(store, command));
-    daemon.wait_for("keeping");
+    daemon.wait_for("scheduling");
     daemon
 }
 

@@ -28,7 +28,7 @@ fn hooks_run_if_the_user_cannot_enter_the_directory_of_the_jobs() {
         let mut command = store.line("cron --on-failure");
         command.arg(hook).arg(store.path("shop")).current_dir(store.path(start_in)).env("PWD", store.path(start_in));
         let daemon = Daemon::of(&store, "web1", unprivileged(command));
-        daemon.wait_for("keeping");
+        daemon.wait_for("scheduling");
 
         let set_mode = |mode| fs::set_permissions(store.path("releases/one"), Permissions::from_mode(mode)).unwrap();
         set_mode(0o000);
@@ -49,7 +49,7 @@ fn a_removed_directory_below_a_symlink_needs_a_restart_and_the_hook_starts_in_th
     let mut command = store.line("cron --on-failure");
     command.arg("echo hook in $(pwd -P)").arg(store.path("shop")).current_dir(&directory).env("PWD", &directory);
     let daemon = Daemon::of(&store, "web1", command);
-    daemon.wait_for("keeping");
+    daemon.wait_for("scheduling");
 
     fs::remove_dir(&directory).unwrap();
     daemon.wait_for("or restart tenure in a directory that exists");
@@ -87,7 +87,7 @@ fn the_warning_about_symlinks_says_how_to_end_it() {
             command.env_remove("PWD");
         }
         let daemon = Daemon::of(&store, "web1", command);
-        daemon.wait_for("keeping");
+        daemon.wait_for("scheduling");
         assert_eq!(daemon.stderr().contains(advice.unwrap_or("restart")), advice.is_some());
     }
 }

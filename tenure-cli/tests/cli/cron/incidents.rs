@@ -16,7 +16,7 @@ fn start<'a>(site: &'a Store, machine: &'a str, line: &str) -> Daemon<'a> {
     let mut command = site.line(&format!("cron --tz=UTC --app=shop {line}"));
     command.arg(PAGER);
     let daemon = Daemon::of(site, machine, command);
-    daemon.wait_for("keeping");
+    daemon.wait_for("scheduling");
     daemon
 }
 

@@ -29,7 +29,7 @@ fn start_daemon<'a>(store: &'a Store, machine: &'a str) -> Daemon<'a> {
     let mut command = store.line("cron --tz=UTC shop");
     command.arg(HOOK);
     let daemon = Daemon::of(store, machine, command);
-    daemon.wait_for("keeping");
+    daemon.wait_for("scheduling");
     daemon
 }
 

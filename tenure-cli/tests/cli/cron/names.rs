@@ -120,7 +120,7 @@ fn the_daemon_keeps_generic_names_after_an_edit_has_renamed_every_job() {
     let store = Store::sqlite();
     fs::write(store.path("crontab"), "@every 1s echo release 1\n").unwrap();
     let mut daemon = Daemon::of(&store, "web1", store.line("cron crontab"));
-    daemon.wait_for("keeping");
+    daemon.wait_for("scheduling");
     let client = tenure::block_on(tenure::open(&store.url)).unwrap();
     eventually("the file is marked", || tenure::block_on(is_file_in_use(&client, "crontab")).unwrap());
     daemon.stop();
@@ -134,7 +134,7 @@ fn a_reload_only_warns_of_generic_names() {
     let store = Store::sqlite();
     fs::write(store.path("crontab"), "").unwrap();
     let daemon = Daemon::of(&store, "web1", store.line("cron crontab"));
-    daemon.wait_for("keeping");
+    daemon.wait_for("scheduling");
 
     fs::write(store.path("crontab"), GENERIC).unwrap();
     daemon.signal(Signal::HUP);

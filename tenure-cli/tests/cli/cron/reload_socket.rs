@@ -19,7 +19,7 @@ fn a_second_daemon_warns_and_runs_its_jobs_without_taking_the_socket() {
     write(&store, "@yearly true");
     std::fs::write(store.path("blog"), "# tenure: x\n@every 1s echo ran").unwrap();
     let first = Daemon::of(&store, "first", in_service(&store, "cron shop"));
-    first.wait_for("keeping");
+    first.wait_for("scheduling");
     let second = Daemon::of(&store, "second", in_service(&store, "cron blog"));
     second.wait_for("x: ran");
 
@@ -41,7 +41,7 @@ fn a_daemon_that_is_stopping_leaves_the_socket_to_its_successor() {
     old.wait_for("stopping");
 
     let new = Daemon::of(&store, "new", in_service(&store, "cron shop"));
-    new.wait_for("keeping");
+    new.wait_for("scheduling");
     assert!(!new.stderr().contains("cannot listen"));
     assert!(in_service(&store, "cron --reload").status().unwrap().success());
 }

@@ -224,7 +224,7 @@ impl Alert {
         } else {
             format!("the slot {first}")
         };
-        let cause = format!("overdue: {slots} did not begin in time: {}", gap.cause());
+        let cause = format!("overdue: {slots} didn't start in time: {}", gap.cause());
 
         let id = Id { kind: Kind::Gap, position: Position::of_slot(micros(gap.first)) };
         let blames_store = gap.reason == GapReason::StoreFailed;
