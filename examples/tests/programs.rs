@@ -42,7 +42,7 @@ fn the_shop_pays_an_order_once_and_hands_its_lead_over() {
     let mut paid = 0;
     for _ in 0..10 {
         match lines.recv_timeout(Duration::from_secs(60)).expect("each process prints two lines") {
-            (id, line) if line == "this process leads" => terminate(id),
+            (id, line) if line == "elected leader" => terminate(id),
             (_, line) => paid += u32::from(line == "paid by this process: true"),
         }
     }

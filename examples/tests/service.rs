@@ -124,7 +124,7 @@ impl Service {
         let process = Process::start(&server, directory.path());
         let client = block_on(tenure::open(&server.url())).unwrap();
         let service = Self { process, keys: Arc::default(), directory, client, server };
-        service.wait_for_line("this process leads");
+        service.wait_for_line("elected leader");
         service
     }
 

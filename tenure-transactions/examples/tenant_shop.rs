@@ -1,6 +1,6 @@
 //! A shop with two tenants and one lock for each order, on Postgres or behind PgBouncer in transaction mode.
 //! Wherever you kill it, a job finishes each order as paid and shipped, or as refunded. An order that is killed
-//! before its first write to the journal has not begun, and nothing is charged.
+//! before its first write to the journal has not started, and nothing is charged.
 //!
 //! ```text
 //! tenant_shop URL migrate               creates the schemas and tables
@@ -117,7 +117,7 @@ impl Shop {
     pub(crate) async fn redeem(&self, card: &str) -> tenure::Result<String> {
         let guard = self.client.lock(format!("{}/card-{card}", self.tenant)).await?;
         if !self.coordinator.recover(&guard).await?.is_complete() {
-            return Ok("not begun: an earlier attempt is not settled yet".to_owned());
+            return Ok("not started: an earlier attempt is not settled yet".to_owned());
         }
 
         let debit = SqlWork::new()
@@ -127,7 +127,7 @@ impl Shop {
         Ok(match self.coordinator.begin(&guard).work("gifts", debit).work("wallet", credit).commit().await? {
             TransactionOutcome::Committed { .. } => "redeemed".to_owned(),
             TransactionOutcome::RolledBack { reason, .. } => format!("not redeemed: {reason}"),
-            TransactionOutcome::Unknown { id, .. } => format!("perhaps redeemed: the job settles transaction {id}"),
+            TransactionOutcome::Unknown { id, .. } => format!("outcome unknown: the job settles transaction {id}"),
         })
     }
 

@@ -47,7 +47,7 @@ async fn charge(order: u64, idempotency_key: &str) -> std::io::Result<()> {
 
 /// The handler didn't get the lock, so the work never started and the caller can safely retry.
 fn not_begun(error: tenure::Error) -> StatusCode {
-    eprintln!("the work has not begun: {error}");
+    eprintln!("not started: {error}");
     if error.is_timeout() {
         StatusCode::CONFLICT
     } else if error.is_transient() {
@@ -76,7 +76,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         Ok::<_, WorkError>(())
     })?;
     let leading = client.leader("mailer").start(async move |term| {
-        println!("this process leads");
+        println!("elected leader");
         term.ending().await;
         Ok::<_, WorkError>(())
     })?;

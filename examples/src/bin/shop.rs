@@ -42,7 +42,7 @@ async fn main() -> Result<(), Error> {
     let job = locks.job("cleanup").every(Duration::from_secs(60));
     let cleaning = job.start(async move |run| clean_up(&pool, &run).await)?;
     let leading = locks.leader("mailer").start(async move |term| {
-        println!("this process leads");
+        println!("elected leader");
         term.ending().await;
         Ok::<_, Error>(())
     })?;

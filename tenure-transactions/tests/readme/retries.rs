@@ -38,7 +38,7 @@ where
             continue;
         }
         if !status.steps.iter().any(|step| step.state == StepState::Undoing && step.attempts >= ALL_ATTEMPTS) {
-            failures.push(format!("a person has to look: {status}"));
+            failures.push(format!("needs manual attention: {status}"));
             continue;
         }
 

@@ -9,7 +9,7 @@ async fn pay(client: &tenure::Client) -> tenure::Result<()> {
     let txid = tx.id().clone();
     match tx.commit().await {
         Ok(()) => println!("paid"),
-        Err(error) if error.is_ambiguous() => println!("perhaps paid: resolve {txid} before you retry"),
+        Err(error) if error.is_ambiguous() => println!("outcome unknown: resolve {txid} before you retry"),
         Err(error) => println!("not paid: {error}"),
     }
     Ok(())
