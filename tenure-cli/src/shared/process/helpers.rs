@@ -10,19 +10,19 @@ use nix::unistd::Pid;
 
 use super::tree::{self, Process};
 
-/// Whether the process is git's credential cache, or logs the output of one of the `daemons`.
-pub(super) fn is_helper(pid: Pid, daemons: &[Process]) -> bool {
+/// Whether the process is git's credential cache, or logs the output of one of the `detached` processes.
+pub(super) fn is_helper(pid: Pid, detached: &[Process]) -> bool {
     match tree::name(pid).as_deref() {
-        Some("tee" | "logger") => reads_from_any(pid, daemons),
+        Some("tee" | "logger") => reads_from_any(pid, detached),
         // The kernel truncates the name that older versions of git use.
         Some("git" | "git-credential-") => is_credential_cache(pid),
         _ => false,
     }
 }
 
-fn reads_from_any(pid: Pid, daemons: &[Process]) -> bool {
+fn reads_from_any(pid: Pid, detached: &[Process]) -> bool {
     let Ok(input) = fs::read_link(format!("/proc/{pid}/fd/0")) else { return false };
-    input.to_string_lossy().starts_with("pipe:") && daemons.iter().any(|daemon| writes_to(daemon.pid, &input))
+    input.to_string_lossy().starts_with("pipe:") && detached.iter().any(|process| writes_to(process.pid, &input))
 }
 
 /// `pipe` is the target of a link in /proc, such as `pipe:[1234]`.

@@ -117,7 +117,7 @@ mod tests {
         let plan = Plan {
             run: 1,
             command: words.map(|word| OsString::from_vec(word.to_vec())).to_vec(),
-            scope: Scope { has_own_group: true, includes_daemons: false },
+            scope: Scope { has_own_group: true, includes_detached: false },
             prints_json: false,
             kill_at: None,
             hold: Hold { store: String::new(), name: String::new(), request: String::new() },

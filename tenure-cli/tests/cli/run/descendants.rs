@@ -1,4 +1,4 @@
-//! Which of a command's descendants are its steps, and end with the lock, and which are daemons, and outlive it.
+//! Which of a command's descendants are its steps, and end with the lock, and which are detached, and outlive it.
 
 use std::fs;
 use std::io::Write;
@@ -24,7 +24,7 @@ fn wait_until_reaped(pid: i64) {
     eventually("the process is reaped", || !fs::exists(format!("/proc/{pid}")).unwrap());
 }
 
-/// Starts a script with a daemon, and with a step that runs under `wrapper`. Returns once both are running.
+/// Starts a script with a detached process, and with a step that runs under `wrapper`. Returns once both are running.
 fn run_with_step(store: &Store, options: &[&str], wrapper: &str) -> Running {
     let running = run(store, options, &script_with_step(wrapper));
     wait_for_file(&store.path("ready"));
@@ -45,7 +45,7 @@ fn suspend_with_step(store: &Store, wrapper: &str) -> Pty {
 
 fn script_with_step(wrapper: &str) -> String {
     format!(
-        "echo $$ > script; echo $PPID > watchdog; (start daemon setsid); start work {wrapper}; touch ready; \
+        "echo $$ > script; echo $PPID > watchdog; (start detached setsid); start work {wrapper}; touch ready; \
          while [ -e script ]; do sleep 0.02; done"
     )
 }
@@ -59,7 +59,7 @@ fn assert_step_keeps_the_lock(store: &Store) {
 }
 
 #[test]
-fn a_lost_lock_ends_every_step_and_no_daemon() {
+fn a_lost_lock_ends_every_step_and_no_detached_process() {
     for wrapper in ["env -i timeout 600", "setsid", LIKE_SU, &format!("{LIKE_SU} {LIKE_SU}")] {
         let store = Store::sqlite();
         let running = run_with_step(&store, &["--grace=200ms"], wrapper);
@@ -67,7 +67,7 @@ fn a_lost_lock_ends_every_step_and_no_daemon() {
         assert_eq!(running.code(), 76);
         let step = number_in(&store.path("work"));
         eventually(&format!("the step under {wrapper} is gone"), || !is_alive(step));
-        finish_undisturbed(&store, "daemon");
+        finish_undisturbed(&store, "detached");
     }
 }
 
@@ -80,7 +80,7 @@ fn a_step_still_counts_after_our_term_has_killed_its_parent_even_if_we_are_kille
     wait_for_file(&store.path("work.told"));
     running.signal(Signal::KILL);
     assert_step_keeps_the_lock(&store);
-    finish_undisturbed(&store, "daemon");
+    finish_undisturbed(&store, "detached");
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn a_step_still_counts_after_a_forwarded_hup_has_killed_its_parent() {
     running.signal(Signal::HUP);
     running.wait_for_message(PROCESSES_LEFT);
     assert_step_keeps_the_lock(&store);
-    finish_undisturbed(&store, "daemon");
+    finish_undisturbed(&store, "detached");
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn a_step_still_counts_after_a_signal_from_elsewhere_has_killed_its_parent() {
         terminal.expect(PROCESSES_LEFT);
         wait_for_file(&store.path("work.told"));
         assert_step_keeps_the_lock(&store);
-        finish_undisturbed(&store, "daemon");
+        finish_undisturbed(&store, "detached");
     }
 }
 
@@ -137,7 +137,7 @@ fn a_step_still_counts_if_we_look_at_the_processes_before_we_learn_that_its_pare
 
     running.wait_for_message(PROCESSES_LEFT);
     assert_step_keeps_the_lock(&store);
-    finish_undisturbed(&store, "daemon");
+    finish_undisturbed(&store, "detached");
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn a_step_still_counts_if_a_signal_to_the_whole_group_kills_its_parent_before_we
         terminal.expect(PROCESSES_LEFT);
         wait_for_file(&store.path("work.told"));
         assert_step_keeps_the_lock(&store);
-        finish_undisturbed(&store, "daemon");
+        finish_undisturbed(&store, "detached");
     }
 }
 
@@ -174,7 +174,7 @@ fn a_step_gets_ctrl_c_only_once_if_the_script_dies_of_it_before_we_handle_it() {
 
     terminal.expect(PROCESSES_LEFT);
     finish_undisturbed(&store, "work");
-    finish_undisturbed(&store, "daemon");
+    finish_undisturbed(&store, "detached");
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn the_step_of_a_killed_run_keeps_the_lock_in_a_session_of_its_own() {
     let running = run_with_step(&store, &["--ttl=1h"], "setsid");
     running.signal(Signal::KILL);
     assert_step_keeps_the_lock(&store);
-    finish_undisturbed(&store, "daemon");
+    finish_undisturbed(&store, "detached");
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn a_killed_watchdog_takes_the_command_with_it_and_the_steps_keep_the_lock() {
     assert!(!is_alive(number_in(&store.path("script"))));
     assert_step_keeps_the_lock(&store);
     assert_eq!(running.code(), 137);
-    finish_undisturbed(&store, "daemon");
+    finish_undisturbed(&store, "detached");
 }
 
 #[test]
@@ -232,7 +232,7 @@ fn killing_a_nested_run_ends_its_step_and_leaves_its_watchdog_to_release_its_loc
     assert_eq!(running.code(), 76);
     eventually("the inner lock is released", || store.counts("y").0 == 0);
     assert!(!is_alive(number_in(&store.path("work"))));
-    finish_undisturbed(&store, "daemon");
+    finish_undisturbed(&store, "detached");
 }
 
 #[test]

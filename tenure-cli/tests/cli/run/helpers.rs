@@ -5,7 +5,7 @@ use std::fs;
 use super::killed::{PROCESSES_LEFT, finish_undisturbed, run};
 use crate::support::{Store, eventually, text};
 
-/// Starts a daemon that prints to the script's stdout until the file `server` is removed.
+/// Starts a detached process that prints to the script's stdout until the file `server` is removed.
 const SERVER: &str = "touch server; setsid -f sh -c 'touch up; while [ -e server ]; do echo serving; sleep 0.02; done'; \
                       until [ -e up ]; do sleep 0.02; done";
 
@@ -14,7 +14,7 @@ fn lines_in_log(store: &Store) -> usize {
 }
 
 #[test]
-fn a_daemons_logger_does_not_keep_the_lock_and_a_step_beside_it_does() {
+fn the_logger_of_a_detached_process_does_not_keep_the_lock_and_a_step_beside_it_does() {
     for logger in ["tee", "./logger"] {
         let store = Store::sqlite();
         std::os::unix::fs::symlink("/usr/bin/tee", store.path("logger")).unwrap();
@@ -33,7 +33,7 @@ fn a_daemons_logger_does_not_keep_the_lock_and_a_step_beside_it_does() {
 
 #[test]
 fn any_other_reader_keeps_the_lock() {
-    // The first reads from a daemon, but isn't a logger. The second is one, but reads from outside the script.
+    // The first reads from a detached process, but isn't a logger. The second is one, but reads from elsewhere.
     for reader in [format!("{{ {SERVER}; }} | cat > log &"), format!("{SERVER} > /dev/null; tee log < fifo &")] {
         let store = Store::sqlite();
         nix::unistd::mkfifo(&store.path("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
