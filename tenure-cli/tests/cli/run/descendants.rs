@@ -52,9 +52,9 @@ fn script_with_step(wrapper: &str) -> String {
 
 /// The lock must stay held until the step ends by itself.
 fn assert_step_keeps_the_lock(store: &Store) {
-    assert_eq!(store.code(&["run", "-w", "500ms", "x", "--", "true"]), 75);
+    let waiter = store.wait_behind_holder("x");
     fs::remove_file(store.path("work")).unwrap();
-    assert_eq!(store.code(&["run", "-w", "60s", "x", "--", "true"]), 0);
+    assert_eq!(waiter.code(), 0);
     assert!(store.path("work.done").exists());
 }
 

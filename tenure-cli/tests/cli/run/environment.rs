@@ -154,7 +154,9 @@ fn only_the_authority_of_ssl_cert_file_or_of_the_url_is_trusted() {
         certificates
     };
     let is_trusted = |server: &TlsRedis, options: &str, roots: &Path| {
-        let mut command = crate::support::tenure(&format!("{}{options}", server.url()), &["ls"]);
+        // On a busy machine, the handshake can outlast the default timeouts.
+        let url = format!("{}?connect_timeout=10m&response_timeout=10m{options}", server.url());
+        let mut command = crate::support::tenure(&url, &["--op-timeout=10m", "ls"]);
         let output = command.env("SSL_CERT_FILE", roots).env_remove("SSL_CERT_DIR").output().unwrap();
         assert!(output.status.success() || text(&output.stderr).contains("is not trusted"), "{output:?}");
         output.status.success()
@@ -163,14 +165,14 @@ fn only_the_authority_of_ssl_cert_file_or_of_the_url_is_trusted() {
     for (make, protocol) in kinds.into_iter().flat_map(|make| [(make, "TLSv1.2"), (make, "TLSv1.3")]) {
         // The other authority has the same name.
         let (server, other) = (TlsRedis::start_with(make(), &["--tls-protocols", protocol]), make());
-        let [ours, theirs] = [server.ca(), other.ca()].map(|ca| format!("?ca={}", ca.display()));
+        let [ours, theirs] = [server.ca(), other.ca()].map(|ca| format!("&ca={}", ca.display()));
         assert!(is_trusted(&server, &ours, &other.ca()) && is_trusted(&server, "#insecure", &other.ca()));
         assert!(!is_trusted(&server, &theirs, &server.ca()) && !is_trusted(&server, "", &other.ca()));
         assert!(!is_trusted(&server, &format!("{ours}&server_name=other.test"), &server.ca()));
     }
     let (valid, expired) = (TlsRedis::start(), TlsRedis::start_with(expired(), &[]));
     assert!(is_trusted(&valid, "", &valid.ca()));
-    assert!(!is_trusted(&expired, &format!("?ca={}", expired.ca().display()), &expired.ca()));
+    assert!(!is_trusted(&expired, &format!("&ca={}", expired.ca().display()), &expired.ca()));
 }
 
 #[test]

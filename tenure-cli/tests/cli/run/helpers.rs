@@ -44,10 +44,10 @@ fn any_other_reader_keeps_the_lock() {
             &format!("exec > /dev/null 2>&1; {reader} until [ -e up -a -e log ]; do sleep 0.02; done; exit 1"),
         );
         running.wait_for_message(PROCESSES_LEFT);
-        assert_eq!(store.code(&["run", "-w", "500ms", "x", "--", "true"]), 75, "{reader}");
+        let waiter = store.wait_behind_holder("x");
         fs::remove_file(store.path("server")).unwrap();
         drop(fifo);
-        assert_eq!(running.code(), 1);
+        assert_eq!((running.code(), waiter.code()), (1, 0), "{reader}");
     }
 }
 

@@ -188,6 +188,16 @@ impl Store {
         running
     }
 
+    /// Asserts that a lock stays held, and returns a waiter that exits with 0 once it has been released.
+    ///
+    /// A waiter names the holder when it has waited for a second and the store has answered, however long that takes.
+    /// A short `--wait` would prove no more, and exits with 69 on a machine that is too busy to answer within it.
+    pub(crate) fn wait_behind_holder(&self, name: &str) -> Running {
+        let mut waiter = self.start(&["run", "-v", "--wait=1h", name, "--", "true"]);
+        waiter.wait_for_message(", held ");
+        waiter
+    }
+
     /// What `show --json` says of a lock.
     pub(crate) fn show(&self, name: &str) -> Value {
         let output = self.output(&["show", name, "--json"]);
