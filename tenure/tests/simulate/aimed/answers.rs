@@ -10,7 +10,8 @@ use crate::task::How;
 const EVERY: u64 = 8;
 const BEAT: Duration = Duration::from_millis(500);
 const BREAKER: Option<(u32, Duration)> = Some((5, Duration::from_secs(2)));
-const AIMS: [fn(Scenario) -> Scenario; 9] = [
+const AIMS: [fn(Scenario) -> Scenario; 10] = [
+    mutex_after_failed_semaphore,
     tries_in_an_outage,
     waits_in_an_outage,
     several_in_an_outage,
@@ -84,6 +85,20 @@ fn semaphore_lacks_a_node(storm: Scenario) -> Scenario {
         events: vec![(BEAT / 10, Fault::NodeDown { node: 0, time: storm.clear_at })],
         beat: None,
         ..storm
+    }
+}
+
+/// One task picks between those two locks at random. A reply for the mutex resets the breaker's count, so the threshold
+/// is one failure: if the semaphore's counted, the next `try_lock` call on the mutex would take its fallback.
+fn mutex_after_failed_semaphore(storm: Scenario) -> Scenario {
+    let breaker = Some((1, TTL));
+    Scenario {
+        processes: vec![Process { tasks: vec![None], rounds: 12, breaker, ..crowd(How::Try) }],
+        // The first round sets up the new quorum, which needs every node.
+        events: vec![(BEAT * 3 / 2, Fault::NodeDown { node: 0, time: 12 * BEAT })],
+        beat: Some(BEAT),
+        clear_at: 14 * BEAT,
+        ..semaphore_lacks_a_node(storm)
     }
 }
 

@@ -8,11 +8,13 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::scenario::{Fault, Kind, Odds, Options, Process, Scenario, Slowdown, Weather};
+use crate::task::How;
 
 /// One of so many seeds also has an aimed scenario.
 const EVERY: u64 = 4;
 const TTL: Duration = Duration::from_secs(2);
-const AIMS: [fn(Scenario) -> Scenario; 9] = [
+const AIMS: [fn(Scenario) -> Scenario; 10] = [
+    cut_after_a_slow_renewal,
     kept_lock_is_wanted,
     opposite_orders,
     suspend_during_a_renewal,
@@ -28,6 +30,30 @@ const AIMS: [fn(Scenario) -> Scenario; 9] = [
 pub(crate) fn scenario(seed: u64) -> Option<Scenario> {
     let aim = AIMS[(seed / EVERY) as usize % AIMS.len()];
     seed.is_multiple_of(EVERY).then(|| aim(calm(seed)))
+}
+
+/// A renewal takes effect at once, but its reply is slow. Then the holder is cut off, and the other process gets the
+/// lock as soon as it expires. A deadline that counted from the reply would still lie ahead.
+fn cut_after_a_slow_renewal(calm: Scenario) -> Scenario {
+    let cut_at = TTL * 5 / 4;
+    let slow_replies =
+        Slowdown { during: Duration::ZERO..TTL, nodes: 0..1, adds: (TTL / 10, TTL / 10), before: (0.0, 0.0) };
+    // Later renewals never arrive, or they would extend the hold in the store past even a late deadline.
+    let slow_requests = Slowdown { during: TTL..cut_at, nodes: 0..1, adds: (TTL, TTL), before: (1.0, 1.0) };
+    Scenario {
+        weather: Weather::Storm,
+        processes: vec![Process { rounds: 1, always: Some(How::Wait), ..process() }; 2],
+        locks: vec![Options { hold: 20 * TTL, ..mutex() }],
+        events: vec![
+            // The pause decides which process holds the lock first.
+            (Duration::ZERO, Fault::Pause { process: 1, time: cut_at }),
+            (cut_at, Fault::Cut { process: 0, time: 2 * TTL, loud: false }),
+        ],
+        slowdowns: vec![slow_replies, slow_requests],
+        beat: Some(TTL / 4),
+        clear_at: cut_at + 2 * TTL,
+        ..calm
+    }
 }
 
 /// Each use is short, so a request often finds that the other process keeps the lock.
