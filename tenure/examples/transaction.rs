@@ -16,15 +16,6 @@ use std::time::Duration;
 use redis::AsyncCommands;
 use tenure::{Client, WorkError};
 
-async fn connect(url: &str) -> tenure::Result<Client> {
-    Client::builder(tenure::store::open(url).await?)
-        .ttl(Duration::from_secs(10))
-        .watchdog(true) // the default
-        .retry_every(20, Duration::from_millis(100)) // give up after 20 retries
-        .metrics("shop") // the prefix, as in shop_acquired_total
-        .build()
-}
-
 async fn withdraw(client: &Client, redis: &mut impl AsyncCommands) -> Result<bool, WorkError> {
     let guard = client.lock("account-42").await?;
     let mut tx = guard.begin_transaction()?;
@@ -37,6 +28,15 @@ async fn withdraw(client: &Client, redis: &mut impl AsyncCommands) -> Result<boo
     tx.incr("demo:balance", -70).rpush("demo:ledger", "70 withdrawn");
     tx.commit().await?; // both writes or neither
     Ok(true)
+}
+
+async fn connect(url: &str) -> tenure::Result<Client> {
+    Client::builder(tenure::store::open(url).await?)
+        .ttl(Duration::from_secs(10))
+        .watchdog(true) // the default
+        .retry_every(20, Duration::from_millis(100)) // give up after 20 retries
+        .metrics("shop") // the prefix, as in shop_acquired_total
+        .build()
 }
 
 #[tokio::main]

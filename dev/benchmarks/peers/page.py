@@ -1,8 +1,9 @@
-"""Writes the tables of docs/benchmarks.md and dev/benchmarks/README.md from the results."""
+"""Writes the figures in README.md, docs/benchmarks.md and dev/benchmarks/README.md from the results."""
 
 import re
 import statistics
 import sys
+import textwrap
 from collections.abc import Iterator
 from itertools import product
 from typing import NamedTuple
@@ -11,7 +12,7 @@ from libraries import FORMS, HERE, LIBRARIES, Peer
 from results import Results, Series
 from scenarios import RUN_TASKS, SCENARIOS, run_scenario_name
 
-PAGES = [HERE / "../../../docs/benchmarks.md", HERE / "../README.md"]
+PAGES = [HERE / "../../../README.md", HERE / "../../../docs/benchmarks.md", HERE / "../README.md"]
 BLOCK = re.compile(
     r"(?P<mark><!-- Written by `cargo xtask bench --peers`: (?P<name>\w+) -->).*?<!-- end -->", re.DOTALL
 )
@@ -64,6 +65,7 @@ def write(results: Results) -> None:
     if not results:
         sys.exit("There are no results to write. Measure at least one round.")
     blocks = {
+        "summary": summary(results),
         "ratios": ratios(results),
         "favourable": favourable(results),
         "uncontended": table(results, UNCONTENDED),
@@ -80,7 +82,47 @@ def write(results: Results) -> None:
 
     for page in PAGES:
         page.write_text(BLOCK.sub(fill, page.read_text()))
-    print("Wrote docs/benchmarks.md and dev/benchmarks/README.md from dev/benchmarks/peers/results.json.")
+    print("Wrote README.md, docs/benchmarks.md and dev/benchmarks/README.md from dev/benchmarks/peers/results.json.")
+
+
+def summary(results: Results) -> Iterator[str]:
+    """The README's three sentences."""
+    far = [f"far-{tasks}" for tasks in RUN_TASKS]
+    near = [f"near-{tasks}" for tasks in RUN_TASKS]
+    near += [run_scenario_name(*setup) for setup in product(RUN_TASKS, (False, True), (False, True))]
+    quorums = [name for name, scenario in SCENARIOS.items() if scenario.nodes > 1]
+    polling = Peer("rslock", poll_ms=1).row
+    far_ratio = spread(results, far, FORMS["run"])
+    near_ratio = spread(results, near, FORMS["run"])
+    quorum_ratio = spread(results, quorums, "tenure")
+    contended_ratio = spread(results, ["contended"], "tenure", polling)
+    contended = ranked(results, "contended")
+    our_wait = cell(contended.get("tenure"), "longest_wait_ms")
+    their_wait = cell(contended.get(polling), "longest_wait_ms")
+
+    text = (
+        f"In the [benchmarks](docs/benchmarks.md), with Redis 1 ms away, `run` has {far_ratio} "
+        "the throughput of [rslock](https://docs.rs/rslock), a plain `SET NX` lock without fencing tokens or a queue. "
+        f"On loopback it has {near_ratio}, depending on the number of tasks, the runtime and "
+        f"the Redis version, and on Redlock tenure reaches {quorum_ratio}. "
+        f"When eight processes contend for one lock, tenure has {contended_ratio} "
+        f"the throughput of rslock polling every 1 ms, and its longest wait is {our_wait} ms, against {their_wait} ms."
+    )
+    yield from textwrap.wrap(text, width=120, break_long_words=False, break_on_hyphens=False)
+
+
+def spread(results: Results, scenarios: list[str], ours: str, theirs: str = "rslock") -> str:
+    """Returns the lowest and the highest of the scenarios' median ratios between two rows' rates."""
+    medians = []
+    for scenario in scenarios:
+        rows = ranked(results, scenario)
+        if rounds := round_ratios(rows.get(ours), rows.get(theirs), "rate"):
+            medians.append(statistics.median(rounds))
+    if not medians:
+        return MISSING
+    lowest = show(min(medians))
+    highest = show(max(medians))
+    return f"{lowest}×" if lowest == highest else f"{lowest}× to {highest}×"
 
 
 def ratios(results: Results) -> Iterator[str]:
@@ -137,17 +179,22 @@ def find(results: Results, scenario: str, peer: Peer) -> Series | None:
 
 
 def ratio(tenure: Series | None, peer: Series | None, figure: str) -> str:
+    rounds = round_ratios(tenure, peer, figure)
+    if not rounds:
+        return MISSING
+    return f"**{show(statistics.median(rounds))}** ({show(min(rounds))} to {show(max(rounds))})"
+
+
+def round_ratios(tenure: Series | None, peer: Series | None, figure: str) -> list[float]:
     """Compares the runs of the same round."""
     if not tenure or not peer:
-        return MISSING
+        return []
     rounds = []
     for ours, theirs in zip(tenure["rounds"], peer["rounds"]):
         if ours.get(figure) and theirs.get(figure):
             quotient = ours[figure] / theirs[figure]
             rounds.append(quotient if figure == "rate" else 1 / quotient)
-    if not rounds:
-        return MISSING
-    return f"**{show(statistics.median(rounds))}** ({show(min(rounds))} to {show(max(rounds))})"
+    return rounds
 
 
 def table(results: Results, columns: list[Column]) -> Iterator[str]:
