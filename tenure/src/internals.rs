@@ -2,10 +2,11 @@
 
 pub use crate::base::backoff::Backoff;
 pub use crate::base::duration::parse as parse_duration;
-pub use crate::base::env::{Env, Lending, Moment, Trace, spawn, spawn_thread};
+pub use crate::base::env::{Env, Lending, Moment, Trace, drop_guards_at_exit, own_runtime, spawn, spawn_thread};
 pub use crate::base::error::Cause;
 pub use crate::base::one_line::OneLine;
 pub use crate::base::paging::timeout_per_page;
+pub use crate::base::process::{PerProcess, Process};
 pub use crate::base::sync::{Mutex, MutexGuard};
 pub use crate::base::system::{host_name, set_host_name};
 pub use crate::leader::campaign::{Campaign, TermEnd};
@@ -29,7 +30,9 @@ pub use crate::store::builtin::redis::inspect::{LackingRights, RedisValue, Serve
 pub use crate::store::builtin::redis::locks::{
     commit as redis_commit, lock_script as redis_script, take_free as redis_take_free, votes as redis_votes,
 };
-pub use crate::store::builtin::secrets::{has_secrets, needed_files, with_absolute_files, without_secrets};
+pub use crate::store::builtin::secrets::{
+    encode_sqlite_path, has_secrets, needed_files, with_absolute_files, with_absolute_paths, without_secrets,
+};
 #[cfg(all(feature = "sqlite", unix))]
 pub use crate::store::builtin::sqlite::{
     SQLITE_SCHEMA, SqliteFiles, SqliteOpenFile, SqliteOptions, sqlite_create, sqlite_explain, sqlite_options,
@@ -85,6 +88,11 @@ pub fn without_fallback(lock: Lock) -> Lock {
 /// The clock and randomness of the guard's client.
 pub fn env(guard: &Guard) -> Env {
     guard.store().env.clone()
+}
+
+/// A second guard for the same hold, which neither keeps it alive nor releases it.
+pub fn view(guard: &Guard) -> Guard {
+    guard.view()
 }
 
 /// A number that distinguishes the guard's client from all others of this process.

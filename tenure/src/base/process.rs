@@ -8,16 +8,17 @@ use super::system::ForkDetector;
 
 /// Identifies the process that created this value.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Process(ForkDetector);
+pub struct Process(ForkDetector);
 
 impl Process {
-    pub(crate) fn current() -> Self {
+    /// Returns the calling process.
+    pub fn current() -> Self {
         Self::default()
     }
 
     /// Returns `true` if called in a forked child of that process. This only reads an atomic.
     #[inline]
-    pub(crate) fn has_forked(&self) -> bool {
+    pub fn has_forked(&self) -> bool {
         self.0.has_forked()
     }
 
@@ -35,11 +36,13 @@ fn inherited() -> Error {
     Error::new(ErrorKind::Unsupported, message)
 }
 
-/// A static with a separate value in each process. A forked child never drops the parent's value.
+/// A separate value for each process. As a static, it never drops the parent's value in a forked child.
 ///
 /// This avoids a mutex, which one of the parent's threads could be holding at the time of the fork.
-pub(crate) struct PerProcess<T>(OnceLock<Box<Generation<T>>>);
+#[derive(Debug, Default)]
+pub struct PerProcess<T>(OnceLock<Box<Generation<T>>>);
 
+#[derive(Debug)]
 struct Generation<T> {
     process: Process,
     value: T,
@@ -48,7 +51,8 @@ struct Generation<T> {
 }
 
 impl<T: Default> PerProcess<T> {
-    pub(crate) const fn new() -> Self {
+    /// Creates it without a value in any process.
+    pub const fn new() -> Self {
         Self(OnceLock::new())
     }
 
@@ -60,7 +64,7 @@ impl<T: Default> PerProcess<T> {
     }
 
     /// Returns this process's value, creating it on first use.
-    pub(crate) fn get(&self) -> &T {
+    pub fn get(&self) -> &T {
         let create =
             || Box::new(Generation { process: Process::current(), value: T::default(), of_child: Self::new() });
         let generation = self.0.get_or_init(create);

@@ -215,7 +215,20 @@ impl Guard {
     ///
     /// The future is cancel safe, and may outlive the guard.
     pub fn lost(&self) -> impl Future<Output = Loss> + Send + use<> {
-        self.held.client.holds.lost(&self.held.hold)
+        self.ending(Duration::ZERO)
+    }
+
+    /// Like [`lost`](Self::lost), but completes early, once the hold has only `grace` left.
+    ///
+    /// Use this for work that needs time to stop. It returns the loss that is about to happen, which a renewal may still
+    /// prevent. Keep `grace` below a third of the TTL, or it can complete between two ordinary renewals. If someone breaks
+    /// the lock, there's no grace period.
+    ///
+    /// # Cancel safety
+    ///
+    /// The future is cancel safe, and may outlive the guard.
+    pub fn ending(&self, grace: Duration) -> impl Future<Output = Loss> + Send + use<> {
+        self.held.client.holds.ending(&self.held.hold, grace)
     }
 
     /// Returns the host name, process ID and purpose of whoever [broke](crate::Client::break_lock) the lock.

@@ -24,13 +24,14 @@ use std::fmt::Debug;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures_util::FutureExt;
 
 use self::passing::{LONGEST_PASSING, LONGEST_UNNOTIFIED_PASSING};
 use self::releases_under_way::ReleasesUnderWay;
 use self::schedule::{Handled, Running, Schedule};
-use crate::base::env::{Executor, Moment, NEVER, Trace};
+use crate::base::env::{Executor, Moment, NEVER, Trace, is_exiting};
 use crate::base::key::Key;
 use crate::base::loss::Loss;
 use crate::base::sync::modelled::{Mutex, MutexGuard, Notify};
@@ -130,7 +131,8 @@ impl Holds {
         let mut schedule = self.schedule();
         // Check under the schedule's mutex, so that no hold can be kept after `close` has released the kept ones.
         let would_pass_on = matches!(event, Event::Offered { .. } | Event::Kept);
-        if would_pass_on && self.is_closed() {
+        // An exiting process only waits for releases, so it would leave a hold that it has handed off behind.
+        if would_pass_on && (self.is_closed() || is_exiting()) {
             return None;
         }
 
@@ -237,9 +239,9 @@ impl Holds {
         }
     }
 
-    /// Completes when the hold is lost, and never if it was released or handed off. Runs its own timer, because the
-    /// renewal task's runtime may have shut down.
-    pub(crate) fn lost(self: &Arc<Self>, hold: &Hold) -> impl Future<Output = Loss> + Send + use<> {
+    /// Completes when the hold is lost or has only `grace` left, and never if it was released or handed off. Runs its
+    /// own timer, because the renewal task's runtime may have shut down.
+    pub(crate) fn ending(self: &Arc<Self>, hold: &Hold, grace: Duration) -> impl Future<Output = Loss> + Send + use<> {
         let holds = self.clone();
         let hold = hold.clone();
         async move {
@@ -260,8 +262,10 @@ impl Holds {
                 let time_left = hold.remaining(holds.store.env.now());
                 if time_left.is_zero() {
                     holds.handle(&hold.shared, Event::TimePassed);
+                } else if time_left <= grace {
+                    return hold.loss();
                 } else {
-                    holds.store.env.timeout(time_left, changed).await;
+                    holds.store.env.timeout(time_left - grace, changed).await;
                 }
             }
 

@@ -217,7 +217,7 @@ fn model_a_task_that_waits_for_a_loss_is_woken() {
         let client = world.client().clone();
         let shared = held.hold.shared.clone();
         let losing = thread::spawn(move || _ = client.holds.handle(&shared, Event::Gone));
-        assert_eq!(block_on(world.client().holds.lost(&held.hold)), Loss::Gone);
+        assert_eq!(block_on(world.client().holds.ending(&held.hold, std::time::Duration::ZERO)), Loss::Gone);
         losing.join().unwrap();
     });
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::fs::{Access, AtFlags, CWD, accessat};
-use tenure::internals::{Layout, has_secrets, needed_files, with_absolute_files, without_secrets};
+use tenure::internals::{Layout, has_secrets, needed_files, with_absolute_files, with_absolute_paths, without_secrets};
 use tenure::{Client, ErrorKind};
 
 use super::config::{self, Configured};
@@ -292,7 +292,7 @@ impl StoreChoice {
 
     /// The full URL, including its password, with absolute paths so that it works from any directory.
     pub(crate) fn absolute_url(&self) -> String {
-        paths::absolute_url(&self.url)
+        with_absolute_paths(&self.url)
     }
 
     /// Returns the same store with absolute paths in its URL, for a daemon.

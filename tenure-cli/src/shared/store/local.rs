@@ -6,7 +6,6 @@ use tenure::ErrorKind;
 
 use super::folders::state_folder;
 use super::paths::sqlite_path;
-use super::url::encoded;
 use crate::shared::exit::{Failure, Result, STORE};
 use crate::shared::home::advice_if_inherited;
 
@@ -28,7 +27,7 @@ pub(super) fn expand(store: &str) -> Result<String> {
             path.display()
         )));
     };
-    Ok(format!("sqlite:{}?create=all", encoded(path)))
+    Ok(format!("sqlite:{}?create=all", tenure::internals::encode_sqlite_path(path)))
 }
 
 /// Explains why the local store failed to open, since the user never typed its path. Returns `None` for other stores,

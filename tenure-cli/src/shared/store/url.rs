@@ -22,17 +22,3 @@ pub(super) fn is_kubernetes(url: &str) -> bool {
 pub(super) fn scheme(url: &str) -> &str {
     url.split(':').next().unwrap_or_default()
 }
-
-pub(super) fn encoded(path: &str) -> String {
-    path.replace('%', "%25").replace('?', "%3F").replace('#', "%23").replace('\r', "%0D").replace('\n', "%0A")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_path_is_encoded_for_a_url() {
-        assert_eq!(encoded("/a b/100%20?x#y"), "/a b/100%2520%3Fx%23y");
-    }
-}

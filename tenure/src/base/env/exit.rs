@@ -6,7 +6,7 @@
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, TryLockError};
 use std::time::Duration;
 
 use slab::Slab;
@@ -29,6 +29,7 @@ struct Exit {
     has_lost_a_hold: AtomicBool,
     /// One per [`ExitLimit`]. This uses the std mutex because the exit hook needs to see poisoning.
     deadlines: Mutex<Slab<Moment>>,
+    drop_guards: OnceLock<fn()>,
 }
 
 /// Delays process exit until dropped, but never beyond [`MAX_WAIT`] or any [`ExitLimit`].
@@ -38,12 +39,7 @@ pub(crate) struct DelaysExit(&'static Exit);
 impl DelaysExit {
     /// The first call also registers the exit hook.
     pub(crate) fn new() -> Self {
-        static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
-        let was_registered = IS_REGISTERED.swap(true, Relaxed);
-        if !was_registered {
-            shutdown_hooks::add_shutdown_hook(wait_at_exit);
-        }
-
+        register_hook();
         let exit = EXIT.get();
         exit.unfinished_releases.fetch_add(1, Relaxed);
         Self(exit)
@@ -54,6 +50,23 @@ impl Drop for DelaysExit {
     fn drop(&mut self) {
         self.0.unfinished_releases.fetch_sub(1, Relaxed);
     }
+}
+
+fn register_hook() {
+    static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
+    let was_registered = IS_REGISTERED.swap(true, Relaxed);
+    if !was_registered {
+        shutdown_hooks::add_shutdown_hook(wait_at_exit);
+    }
+}
+
+/// Makes this process call `drop_guards` on tenure's thread when it exits, and wait for the releases.
+///
+/// This is for a language whose runtime has ended by then, and hasn't dropped its guards. Only the first call counts.
+#[cfg(feature = "internals")]
+pub fn drop_guards_at_exit(drop_guards: fn()) {
+    register_hook();
+    let _ = EXIT.get().drop_guards.set(drop_guards);
 }
 
 /// A hold's deadline, past which an exiting process won't wait. The default value sets no limit and records no loss.
@@ -120,6 +133,10 @@ impl Drop for ExitLimit {
     }
 }
 
+pub(crate) fn is_exiting() -> bool {
+    EXIT.get().has_begun.load(SeqCst)
+}
+
 /// Returns `granted`, a newly acquired lock, unless the process is exiting.
 ///
 /// In that case, this drops the lock and waits for the process to terminate. Returning an error right away could make
@@ -130,7 +147,7 @@ impl Drop for ExitLimit {
 /// Returns [`ErrorKind::Closed`] if the process outlives that wait. The wait is bounded because one of the program's
 /// exit hooks may be waiting for the caller, which would otherwise deadlock.
 pub(crate) async fn keep_unless_process_exits<T>(granted: T) -> Result<T> {
-    if !EXIT.get().has_begun.load(SeqCst) {
+    if !is_exiting() {
         return Ok(granted);
     }
     drop(granted);
@@ -141,7 +158,11 @@ pub(crate) async fn keep_unless_process_exits<T>(granted: T) -> Result<T> {
     if let Some(sleep) = sleep {
         let _ = sleep.await;
     }
-    Err(Error::new(ErrorKind::Closed, "this process is exiting, so it cannot acquire any more locks"))
+    Err(exiting_error())
+}
+
+pub(crate) fn exiting_error() -> Error {
+    Error::new(ErrorKind::Closed, "this process is exiting, so it cannot acquire any more locks")
 }
 
 impl Exit {
@@ -168,11 +189,20 @@ impl Exit {
 
 /// The exit hook. Waits for every [`DelaysExit`] to be dropped, for as long as the limits allow.
 ///
-/// The exiting thread's thread-locals have already been destroyed, so this must not use tokio.
+/// The exiting thread's thread-locals have already been destroyed, so this must not enter a runtime.
 extern "C" fn wait_at_exit() {
     const PAUSE: Duration = Duration::from_millis(1);
     let exit = EXIT.get();
     exit.has_begun.store(true, SeqCst);
+    if let Some(drop_guards) = exit.drop_guards.get()
+        && let Some(runtime) = Executor::OwnThread.runtime()
+    {
+        let delay = DelaysExit::new();
+        runtime.spawn(async move {
+            drop_guards();
+            drop(delay);
+        });
+    }
 
     let give_up_at = Env::system().now() + MAX_WAIT;
     while exit.unfinished_releases.load(Relaxed) > 0 {

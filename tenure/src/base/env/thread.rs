@@ -251,8 +251,12 @@ struct ThreadState {
     starting: Mutex<()>,
 }
 
-/// Returns the runtime on tenure's thread, spawning the thread on first use. If that fails, the next call tries again.
-fn own_runtime() -> Result<&'static Handle> {
+/// Returns the runtime on tenure's thread, spawning the thread on first use.
+///
+/// # Errors
+///
+/// Fails if the thread can't be spawned. The next call tries again.
+pub fn own_runtime() -> Result<&'static Handle> {
     static THREAD: PerProcess<ThreadState> = PerProcess::new();
     let thread = THREAD.get();
     if let Some(runtime) = thread.runtime.get() {

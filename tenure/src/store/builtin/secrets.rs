@@ -55,6 +55,24 @@ pub fn has_secrets(url: &str) -> bool {
     login_has_password || user_may_be_password(&url) || url.options.not_taken.iter().any(is_secret_option)
 }
 
+/// Makes a SQLite file's path, or the file paths in a URL's options, absolute.
+pub fn with_absolute_paths(url: &str) -> String {
+    if let Some(path_and_options) = url.strip_prefix("sqlite:")
+        && !path_and_options.starts_with('/')
+        && check_url(url).is_ok()
+        && let Ok(working_directory) = std::env::current_dir()
+        && let Some(working_directory) = working_directory.to_str()
+    {
+        return format!("sqlite:{}/{path_and_options}", encode_sqlite_path(working_directory));
+    }
+    with_absolute_files(url, Path::new("."))
+}
+
+/// Escapes only what a `sqlite:` URL can't contain, so that the path stays readable.
+pub fn encode_sqlite_path(path: &str) -> String {
+    path.replace('%', "%25").replace('?', "%3F").replace('#', "%23").replace('\r', "%0D").replace('\n', "%0A")
+}
+
 /// Makes the file paths in a URL's options absolute, relative to `folder`, so that a process in another directory can
 /// use it.
 pub fn with_absolute_files(text: &str, folder: &Path) -> String {
@@ -193,4 +211,10 @@ mod tests {
             assert!(error.to_string().contains("fewer levels"), "{error}");
         }
     }
+}
+
+#[cfg(test)]
+#[test]
+fn a_path_is_encoded_for_a_url() {
+    assert_eq!(encode_sqlite_path("/a b/100%20?x#y"), "/a b/100%2520%3Fx%23y");
 }

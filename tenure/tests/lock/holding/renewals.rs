@@ -290,6 +290,16 @@ async fn after_max_hold_the_lock_expires_even_if_its_release_fails() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn ending_completes_while_the_grace_period_is_left_and_not_between_renewals() {
+    let (locks, store) = client();
+    let guard = locks.lock("a").ttl(ms(3_000)).await.unwrap();
+    assert!(tokio::time::timeout(ms(60_000), guard.ending(ms(900))).await.is_err());
+    store.fault(Fault::Hang);
+    assert_eq!(guard.ending(ms(900)).await, Loss::Expired);
+    assert!((ms(899)..=ms(900)).contains(&guard.remaining()), "{:?}", guard.remaining());
+}
+
+#[tokio::test(start_paused = true)]
 async fn max_hold_ends_a_hold_that_is_not_renewed_only_if_its_ttl_is_longer() {
     let (locks, _store) = client();
     let build = |limit| locks.lock("a").ttl(ms(1_000)).watchdog(false).max_hold(limit).build().unwrap();
