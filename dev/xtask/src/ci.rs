@@ -9,8 +9,8 @@ use crate::passed::Passed;
 use crate::run::{command, output, read, run, target_folder};
 use crate::test::{self, Tier};
 use crate::{
-    NOT_RUN, Outcome, chaos, compat, hosts, kubernetes, layers, lint, package, peers, publish, servers, simulate,
-    subcommands, systems, tree, versions,
+    NOT_RUN, Outcome, chaos, compat, hosts, kubernetes, layers, lint, package, peers, publish, python, servers,
+    simulate, subcommands, systems, tree, versions,
 };
 
 /// A step returns a remark about what it checked, or could not check.
@@ -22,10 +22,10 @@ const OF_A_CHANGE: &[Step] = &[
         subcommands::main().and_then(|_| layers::main(&["tenure", "tenure-transactions", "tenure-cli", "dev/xtask"]))
     }),
     ("fmt", lint::fmt),
-    ("python", peers::lint),
+    ("python", python::lint),
     ("deny", lint::deny),
     ("advisories", lint::advisories),
-    ("test", || test::tier(Tier::Quick)),
+    ("test", || test::main(&[])),
     ("build", test::build),
     ("clippy", lint::clippy),
     ("loom", test::loom),
@@ -59,13 +59,15 @@ const OF_A_RELEASE: &[Step] = &[
     ("chaos-bugs", || chaos::main(&["--bugs"])),
     ("deb", package::check),
     ("package", package::release),
+    ("pip", python::install_from_source),
+    ("wheels", python::wheels),
 ];
 
 /// The slow tests mostly wait. So in a whole run of `ci`, these steps use the idle processors meanwhile, each in its own process.
 const BESIDE_TESTS: [&str; 2] = ["clippy", "loom"];
 
 /// These steps write the files of a release. Each run makes them again, so that none is left from another commit.
-const MAKE_FILES: [&str; 2] = ["crates", "package"];
+const MAKE_FILES: [&str; 3] = ["crates", "package", "wheels"];
 
 /// Runs the steps of a change, or those named.
 pub(crate) fn main(args: &[&str]) -> Outcome {

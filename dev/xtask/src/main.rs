@@ -8,6 +8,7 @@
 //! | `simulate.rs`, `chaos.rs`, `compat/`, `tx_soak.rs`, `bench.rs` | the command of that name |
 //! | `bugs.rs` | `simulate --bugs`, `chaos --bugs` |
 //! | `peers.rs` | `bench --peers`, `interop` |
+//! | `python.rs` | the Python package's part of `test`, `ci` and `release` |
 //! | `versions.rs` | `servers` |
 //! | `package.rs`, `publish.rs` | `package`, `publish`; `notices.rs` gathers the licenses |
 //!
@@ -34,6 +35,7 @@ mod package;
 mod passed;
 mod peers;
 mod publish;
+mod python;
 mod releases;
 mod run;
 mod servers;
@@ -55,7 +57,7 @@ cargo xtask: tests, checks and benchmarks of tenure
 
   cargo xtask test [--no-install] [--list] [--tier quick|ci|kubernetes|long]… [-- FILTER…]
       Runs the quick tests. With FILTERs it runs the tests of the tiers quick and ci whose name contains one. --list names
-      the tests with their tiers, and installs nothing. Options after `--`, such as --nocapture, hand all test programs to `cargo test`,
+      the tests with their tiers, and installs nothing. The FILTER python:: or python::NAME selects Python's tests. Options after `--`, such as --nocapture, hand all test programs to `cargo test`,
       where a test that is marked as ignored needs --include-ignored. Installs the servers that the tiers need as Debian packages (as root,
       or with sudo) without starting their services; with --no-install it only says what is missing. `cargo test` needs no server.
   cargo xtask ci [STEP…] [--skip STEP…]
@@ -73,10 +75,11 @@ cargo xtask: tests, checks and benchmarks of tenure
         features       clippy for each feature alone
         systems        clippy for Windows and macOS
         hosts          the programs of dev/hosts, which add tenure to their own tokio, sqlx or rustls, without our lock file
+        pip, wheels    the Python package from its folder and a git URL; its wheels, with all of its tests
         wine           the tests of dev/wine, built for Windows and run under Wine
   cargo xtask release [--skip STEP…]
       Also runs docs examples orm kubeconfig long optimised features systems msrv hosts fuzz crates servers compat semver
-      interop wine simulate bugs job-bugs chaos-bugs deb package, and ends with one table.
+      interop wine simulate bugs job-bugs chaos-bugs deb package pip wheels, and ends with one table.
       A step that cannot run on this machine fails, unless it is skipped. Another run on the same commit leaves out the
       checks that have passed, except advisories; delete target/passed to repeat them. Without a git host, ADVISORY_DB=/folder
       names a clone of RustSec's advisory-db.

@@ -1,4 +1,4 @@
-//! Gathers the licenses of the code in the static binary. Most of them demand that their text comes with it.
+//! Gathers the licenses of the code in the static binary or a wheel. Most of them demand that their text comes with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -17,12 +17,16 @@ pub(crate) fn text(selection: &str, target: &str) -> Result<String, String> {
     let linked = ask(format!("tree {selection} --target {target} --edges normal,no-proc-macro --prefix none"))?;
     let all = ask(format!("metadata --locked --all-features --format-version 1 --filter-platform {target}"))?;
     let all: Value = serde_json::from_str(&all).map_err(|error| format!("cannot read cargo's metadata: {error}"))?;
-    let mut list = "The command tenure contains this code.\n\n".to_owned();
-    list += "tenure: MIT OR Apache-2.0\nthe standard library of Rust: MIT OR Apache-2.0\nmusl: MIT\n";
+    let mut list = "tenure contains this code.\n\n".to_owned();
+    list += "tenure: MIT OR Apache-2.0\nthe standard library of Rust: MIT OR Apache-2.0\n";
     let mut texts = BTreeMap::<String, Vec<String>>::new();
-    let musl = read(MUSL).unwrap_or_else(|_| "See the file COPYRIGHT in the sources of musl.".to_owned());
-    for (name, text) in [("tenure", read("LICENSE-MIT")?), ("tenure", read("LICENSE-APACHE")?), ("musl", musl)] {
-        texts.entry(text).or_default().push(name.to_owned());
+    for file in ["LICENSE-MIT", "LICENSE-APACHE"] {
+        texts.insert(read(file)?, vec!["tenure".to_owned()]);
+    }
+    if target.ends_with("musl") {
+        list += "musl: MIT\n";
+        let musl = read(MUSL).unwrap_or_else(|_| "See the file COPYRIGHT in the sources of musl.".to_owned());
+        texts.insert(musl, vec!["musl".to_owned()]);
     }
     for package in all["packages"].as_array().into_iter().flatten() {
         let field = |name: &str| package[name].as_str().unwrap_or_default();

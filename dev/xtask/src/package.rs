@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::run::{cargo, command, output, read, run, target_folder};
 use crate::workspace::cargo_test;
-use crate::{NOT_RUN, Outcome, notices, peers, servers, toolchain};
+use crate::{NOT_RUN, Outcome, notices, python, servers, toolchain};
 
 const SUMMARY: &str = "runs a command under a distributed lock, and shows who holds which lock";
 const DETAILS: &str =
@@ -20,7 +20,7 @@ const LICENSES: &str = "tenure-licenses.txt";
 const SELECTION: &str = "--locked --package tenure-cli --features etcd,kubeconfig";
 
 /// The processors, by the names of Rust and of Debian.
-const PROCESSORS: [(&str, &str); 2] = [("x86_64", "amd64"), ("aarch64", "arm64")];
+pub(crate) const PROCESSORS: [(&str, &str); 2] = [("x86_64", "amd64"), ("aarch64", "arm64")];
 
 /// Builds for this machine's processor.
 pub(crate) fn main() -> Outcome {
@@ -82,7 +82,7 @@ fn build((processor, architecture): (&str, &str)) -> Result<PathBuf, String> {
         servers::ensure_musl()?;
         cargo("build")
     } else {
-        let (_, python) = peers::environment(&["cargo-zigbuild==0.25.1", "ziglang==0.17.1"])?;
+        let python = python::environment(&["cargo-zigbuild==0.25.1", python::ZIG])?;
         let mut build = command(python.with_file_name("cargo-zigbuild"));
         build.arg("zigbuild").env("CARGO_ZIGBUILD_PYTHON_PATH", python);
         build

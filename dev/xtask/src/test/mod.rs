@@ -13,7 +13,7 @@ pub(crate) use self::tier::Tier;
 use crate::run::{cargo, errors, read, run, run_some_tests, stdout, target_folder};
 use crate::targets::EVERY_TEST;
 use crate::workspace::cargo_test;
-use crate::{Outcome, bench, kubernetes, servers};
+use crate::{Outcome, bench, kubernetes, python, servers};
 
 pub(crate) fn main(args: &[&str]) -> Outcome {
     let at = args.iter().position(|arg| *arg == "--").unwrap_or(args.len());
@@ -45,6 +45,13 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
         }
         return plain_cargo_test(filters, installs);
     }
+    if let [filter] = filters
+        && let Some(name) = filter.strip_prefix(python::FILTER)
+        && !lists
+    {
+        servers::ensure_quick(installs)?;
+        return python::test(name);
+    }
     if tiers.is_empty() {
         tiers = match filters {
             _ if lists => TIERS.map(|tier| tier.0).into(),
@@ -61,7 +68,14 @@ pub(crate) fn main(args: &[&str]) -> Outcome {
     }
     let (programs, unbuilt) = prepare(last, installs)?;
     let rest = left_out(&programs, &unbuilt, |test| matches(test) && !is_wanted(test));
-    run_tests(&programs, is_wanted).map(|sum| format!("\n{sum}\n{rest}")).map_err(|sum| format!("{sum}\n{rest}"))
+    let mut outcomes = vec![run_tests(&programs, is_wanted)];
+    if filters.is_empty() && tiers.contains(&Tier::Quick) {
+        outcomes.push(python::test(""));
+    }
+
+    let lines: Vec<&str> = outcomes.iter().map(|(Ok(sum) | Err(sum))| sum.as_str()).collect();
+    let summary = format!("\n{}\n{rest}", lines.join("\n"));
+    if outcomes.iter().all(Result::is_ok) { Ok(summary) } else { Err(summary) }
 }
 
 /// Lets cargo run all test programs with these arguments, whatever their tier.
