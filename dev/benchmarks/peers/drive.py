@@ -18,7 +18,7 @@ from workers import Pool
 def main() -> None:
     options = parse_options()
     if options.rounds:
-        build(options.peers)
+        build(options.peers & {peer.library for name in options.scenarios for peer in SCENARIOS[name].peers})
         measure(options)
     page.write(results.load())
 
@@ -31,7 +31,9 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, help="the duration of each run, instead of 1.5 to 3 seconds")
     options = parser.parse_args()
 
-    options.peers = {"tenure", *options.peers.split(",")} if options.peers else set(LIBRARIES) - OPTIONAL
+    options.peers = (
+        {"tenure", "tenure-python", *options.peers.split(",")} if options.peers else set(LIBRARIES) - OPTIONAL
+    )
     if unknown := options.peers - set(LIBRARIES):
         parser.error(f"there is no peer {min(unknown)}; there are {', '.join(LIBRARIES)}")
     options.scenarios = options.scenarios.split(",")

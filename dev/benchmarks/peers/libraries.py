@@ -41,7 +41,7 @@ LANGUAGES = {
         ["npm install --silent --no-audit --no-fund"],
         ["node", f"{BUILD}/node/peers.js"],
     ),
-    "Python": Language("requirements.txt", {}, [], [sys.executable, f"{HERE}/python/peers.py"]),
+    "Python": Language("requirements.txt", {}, [], [sys.executable, f"{BUILD}/python/peers.py"]),
 }
 
 
@@ -60,6 +60,9 @@ LIBRARIES = {
     "Redisson": Library("Java", "redisson", "Notification"),
     "redlock": Library("Node", "redlock", "Polls after 200 to 300 ms"),
     "redis-py": Library("Python", "redis", "Polls every 100 ms"),
+    "tenure-python": Library("Python", "", "Queue and notification"),
+    "python-redis-lock": Library("Python", "python-redis-lock", "Notification"),
+    "pottery": Library("Python", "pottery", "Polls after 0 to 200 ms"),
     "bare": Library("Rust", "redis", "Doesn't wait"),
 }
 
@@ -103,7 +106,8 @@ def version(name: str) -> str:
 
 def build(names: set[str]) -> None:
     """Builds the workers of these libraries. Exits if a program is missing."""
-    languages = {LIBRARIES[name].language for name in names}
+    # The relay is a Rust program.
+    languages = {"Rust", *(LIBRARIES[name].language for name in names)}
     tools = {"redis-server": "redis-server"}
     for language in languages:
         tools |= LANGUAGES[language].tools
@@ -119,3 +123,8 @@ def build(names: set[str]) -> None:
         for command in LANGUAGES[language].build:
             print("$", command, flush=True)
             subprocess.run(command.split(), cwd=folder, check=True)
+    if "tenure-python" in names:
+        # The worker imports it from its own folder.
+        install = [sys.executable, "-m", "pip", "install", "--quiet", "--upgrade", "--target", f"{BUILD}/python"]
+        print("$ pip install ./tenure-python", flush=True)
+        subprocess.run([*install, HERE / "../../../tenure-python"], check=True)

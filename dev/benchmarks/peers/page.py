@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from libraries import FORMS, HERE, LIBRARIES, Peer
 from results import Results, Series
-from scenarios import RUN_TASKS, SCENARIOS, run_scenario_name
+from scenarios import PYTHON, RUN_TASKS, SCENARIOS, run_scenario_name
 
 PAGES = [HERE / "../../../README.md", HERE / "../../../docs/benchmarks.md", HERE / "../README.md"]
 BLOCK = re.compile(
@@ -73,6 +73,7 @@ def write(results: Results) -> None:
         "waiting_far": table(results, WAITING_FAR),
         "runtimes": runtimes(results),
         "quorum": quorum(results),
+        "python": python(results),
         "libraries": libraries(results),
         "conditions": conditions(results),
     }
@@ -161,6 +162,16 @@ def quorum(results: Results) -> Iterator[str]:
             ours = rows.get("tenure")
             theirs = rows.get("rslock")
             yield line(scenario.title, cell(ours, "rate"), cell(theirs, "rate"), ratio(ours, theirs, "rate"))
+
+
+def python(results: Results) -> Iterator[str]:
+    yield from table(results, [Column(scenario.title, name, scenario.figure) for name, scenario in PYTHON.items()])
+    cells = []
+    for name, scenario in PYTHON.items():
+        rows = ranked(results, name)
+        ours = rows.pop("tenure-python", None)
+        cells.append(ratio(ours, next(iter(rows.values()), None), scenario.figure))
+    yield line("tenure relative to the fastest of the others", *cells)
 
 
 def favourable(results: Results) -> Iterator[str]:

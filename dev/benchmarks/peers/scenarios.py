@@ -21,10 +21,10 @@ class Scenario(NamedTuple):
 
 
 # These libraries run only if `--peers` names them.
-OPTIONAL = {"redlock", "redis-py"}
+OPTIONAL = {"redlock"}
 
 FAST = [Peer("tenure"), Peer("tenure", "run"), Peer("rslock"), Peer("rueidislock"), Peer("bare", "nodelay")]
-SLOW = [Peer("Redisson"), Peer("redlock"), Peer("redis-py")]
+SLOW = [Peer("Redisson"), Peer("redlock")]
 # The default pool of go-redis is slower than its pipelining once the tasks keep the processors busy.
 POOLED = [Peer("redislock"), Peer("redsync")]
 # These variants are for several requests in flight.
@@ -41,12 +41,13 @@ WAITING = [
     Peer("redislock", poll_ms=1),
     Peer("rueidislock", "retry"),
     Peer("redlock", poll_ms=1),
-    Peer("redis-py", poll_ms=1),
 ]
 # A waiter needs no confirmation if its queue entry, which lasts 3 s, covers its TTL.
 WAITING_FAR = [Peer("tenure"), Peer("tenure", ttl_ms=3_000), Peer("rslock", poll_ms=1), Peer("rueidislock", "retry")]
 RUN = [Peer("tenure", "run"), Peer("rslock"), Peer("rslock", "nodelay")]
 RUN_TASKS = [1, 16, 128]
+PYTHON_THREADS = [Peer(name, "threads") for name in ("tenure-python", "redis-py", "python-redis-lock", "pottery")]
+PYTHON_TASKS = [Peer(name) for name in ("tenure-python", "redis-py", "pottery")]
 
 
 def run_scenario_name(tasks: int, has_newest_redis: bool, is_current_thread: bool) -> str:
@@ -90,6 +91,13 @@ SCENARIOS = {
     "quorum-far-16": Scenario("1 ms away, 16 tasks", QUORUM, tasks=16, nodes=3, is_distant=True),
     "quorum-far-128": Scenario("1 ms away, 128 tasks", QUORUM, tasks=128, nodes=3, is_distant=True),
 }
+PYTHON = {
+    "python-1": Scenario("1 thread: locks/s", PYTHON_THREADS),
+    "python-16": Scenario("16 threads", PYTHON_THREADS, tasks=16),
+    "python-128": Scenario("128 asyncio tasks", PYTHON_TASKS, tasks=128),
+    "python-hand-off": SCENARIOS["hand-off"]._replace(title="Hand-off (ms)", peers=PYTHON_THREADS),
+}
+SCENARIOS |= PYTHON
 SCENARIOS |= {
     run_scenario_name(tasks, is_newest, is_current): Scenario(
         f"`run` with {tasks} tasks", RUN, tasks=tasks, has_newest_redis=is_newest, is_current_thread=is_current
