@@ -464,6 +464,32 @@ async fn after_a_predecessor_is_moved_its_last_success_only_counts_if_it_is_rece
 }
 
 #[tokio::test(start_paused = true)]
+async fn moving_a_failed_predecessor_does_not_release_its_followers() {
+    let mut fleet = Fleet::new(1);
+    let is_broken = fleet.add("extract", 1, |job| job);
+    fleet.sleep_until(PERIOD + 10).await;
+    is_broken.store(true, Relaxed);
+    fleet.sleep_until(2 * PERIOD + 10).await;
+    fleet.stop_all().await;
+    fleet.add("extract", 1, |job| job.every(secs(6 * PERIOD)));
+    sleep(5).await;
+    assert!(once(fleet.job("report").every(secs(100)).after("extract").timeout(secs(5))).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rerun_of_an_earlier_slot_does_not_hide_a_failed_retry() {
+    let mut fleet = Fleet::new(1);
+    let is_broken = fleet.add("extract", 1, |job| job);
+    fleet.sleep_until(2 * PERIOD + 10).await;
+    is_broken.store(true, Relaxed);
+    fleet.job("extract").retry().await.unwrap();
+    sleep(10).await;
+    fleet.job("extract").rerun(fleet.time(PERIOD)).await.unwrap();
+    sleep(10).await;
+    assert!(once(fleet.job("report").every(secs(PERIOD)).after("extract").timeout(secs(5))).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_slot_that_is_lost_by_waiting_after_a_pause_still_pages() {
     for paused_at in [PERIOD - 10, PERIOD + 10] {
         let mut fleet = Fleet::new(2);

@@ -102,7 +102,6 @@ impl Ending<'_> {
         let Some(slot) = self.run.rerun else { return false };
         let ended = self.run.ended().unwrap_or(self.run.started);
         let latest_due = self.plan.rules.schedule.slot_at(ended).ok();
-        let latest_due = latest_due.filter(|latest| *latest > self.begun.timetable.start.time());
         // A triggered run's record has the slot of the attempt before it.
         slot < self.run.slot || Some(slot) < latest_due
     }

@@ -51,11 +51,14 @@ async fn check(waiter: &Waiter<'_>, job: &Key) -> Result<Option<Blocker>> {
     };
 
     let paired = schedule.slot_at(waiter.period.start)?;
-    // A schedule starts with the first slot after it was stored.
-    let was_never_due = paired <= state.timetable.start.time();
+    // A schedule starts with the first slot after it was stored, but a caller's first slot is still its next one.
+    let was_never_due = paired <= state.timetable.start.time() && state.timetable.next > paired;
     // A slot of the previous schedule then stands in for the paired one, unless it's closer to the slot before.
     let required = if was_never_due { paired.midpoint(schedule.slot_before(paired)?) } else { paired };
-    if !is_unsettled(&state, paired, waiter.clock.now()) && has_succeeded(client, job, &state, required).await? {
+    let is_stand_in_unfinished =
+        was_never_due && state.run.as_ref().is_some_and(|run| run.rerun.is_none() && !run.has_succeeded());
+    let is_settled = !is_stand_in_unfinished && !is_unsettled(&state, paired, waiter.clock.now());
+    if is_settled && has_succeeded(client, job, &state, required).await? {
         return Ok(None);
     }
 
@@ -76,8 +79,11 @@ async fn check(waiter: &Waiter<'_>, job: &Key) -> Result<Option<Blocker>> {
 fn is_unsettled(state: &State, paired: Micros, now: Micros) -> bool {
     let is_being_redone =
         state.run.as_ref().is_some_and(|run| run.shown_numbers().slot == paired && !run.has_succeeded());
+    // A rerun of an earlier slot replaces the record of such a failure.
+    let hides_failure = state.previous_failure.is_some()
+        && state.run.as_ref().is_some_and(|run| run.slot == paired && run.rerun.is_some_and(|slot| slot < paired));
     let is_held_back = state.is_waiting_at(now) || now < paired + state.timetable.spread;
-    is_being_redone || (state.timetable.next <= paired && is_held_back)
+    is_being_redone || hides_failure || (state.timetable.next <= paired && is_held_back)
 }
 
 /// Whether the job has a success for the `required` slot or a later one.
