@@ -48,7 +48,6 @@ def measure(options: argparse.Namespace) -> None:
     start = time.monotonic()
     with ExitStack() as running, closing(Pool()) as pool:
         redis = running.enter_context(servers.redis())
-        relay = running.enter_context(servers.relay(redis))
         for number, name in enumerate(options.scenarios, 1):
             minutes = (time.monotonic() - start) / 60
             print(f"{name}: scenario {number} of {len(options.scenarios)}, after {minutes:.1f} min", flush=True)
@@ -57,14 +56,13 @@ def measure(options: argparse.Namespace) -> None:
             if options.seconds:
                 scenario = scenario._replace(seconds=options.seconds)
             nodes = [redis]
-            relays = [relay]
             program = servers.install_newest_redis() if scenario.has_newest_redis else "redis-server"
             if scenario.has_newest_redis:
                 nodes = [running.enter_context(servers.redis(program))]
             if scenario.nodes > 1:
                 # A quorum stores the addresses of its members, so it cannot use the same servers through relays.
                 nodes = [running.enter_context(servers.redis()) for _ in range(scenario.nodes)]
-                relays = [running.enter_context(servers.relay(node)) for node in nodes]
+            relays = [running.enter_context(servers.relay(node)) for node in nodes if scenario.is_distant]
             peers = [peer for peer in scenario.peers if peer.library in options.peers]
             flags = ["--current-thread"] if scenario.is_current_thread else []
             runners = [Runner(peer, pool.get(peer.library, scenario.processes, flags), nodes, relays) for peer in peers]
@@ -73,7 +71,7 @@ def measure(options: argparse.Namespace) -> None:
             measurement = results.Measurement(
                 date=time.strftime("%Y-%m-%d"),
                 machine=machine.describe(),
-                round_trip_ms=servers.round_trip_ms(relay if scenario.is_distant else redis),
+                round_trip_ms=servers.round_trip_ms(relays[0] if relays else redis),
                 redis=machine.redis_version(program),
                 peers=series,
             )

@@ -106,8 +106,7 @@ def version(name: str) -> str:
 
 def build(names: set[str]) -> None:
     """Builds the workers of these libraries. Exits if a program is missing."""
-    # The relay is a Rust program.
-    languages = {"Rust", *(LIBRARIES[name].language for name in names)}
+    languages = {LIBRARIES[name].language for name in names}
     tools = {"redis-server": "redis-server"}
     for language in languages:
         tools |= LANGUAGES[language].tools
