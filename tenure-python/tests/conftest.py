@@ -42,6 +42,13 @@ def django(postgres):
     return django.db
 
 
+@pytest.fixture(autouse=True)
+def own_actor():
+    """A guard that a test leaves open must not stop a later test when it's lost."""
+    yield
+    tenure._native.current_actor.set(None)
+
+
 @pytest.fixture
 def url(redis):
     """Each test has its own keys."""

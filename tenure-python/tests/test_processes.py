@@ -122,6 +122,9 @@ def test_multiprocessing_passes_a_lock_with_a_password_to_a_new_child(run, metho
 @pytest.mark.parametrize("is_busy", [True, False], ids=["waiting", "holding"])
 def test_ctrl_c_leaves_nothing_behind(start, shared, is_busy):
     source = """
+        import signal
+        # A background job inherits an ignored SIGINT.
+        signal.signal(signal.SIGINT, signal.default_int_handler)
         try:
             with client.lock("a", ttl=3600):
                 print("holding")

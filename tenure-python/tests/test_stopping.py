@@ -214,8 +214,8 @@ def test_a_task_is_cancelled_but_not_during_its_clean_up(client, lose):
 
 def test_someone_elses_cancellation_passes_through_a_lost_block(client, lose):
     async def main():
-        asyncio.current_task().cancel()
         async with client.lock("a"):
+            asyncio.current_task().cancel()
             lose()
             await forever
 
