@@ -93,7 +93,7 @@ fn measure(pipeline: Pipeline, interface: &str, redis: &Redis, timing: &Timing, 
     // A job that is first stored after the slot would never run it.
     let stored = redis.command(&["EVAL", "return #redis.call('KEYS', '*:note:{job*')", "0"]);
     assert_eq!(
-        stored.trim(),
+        stored.trim().trim_start_matches(':'),
         pipeline.jobs().to_string(),
         "the machine was too slow to store all jobs before their slot"
     );
