@@ -625,7 +625,7 @@ async fn an_unused_retry_affects_neither_the_late_limit_nor_the_triggers_of_the_
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_history_knows_the_slots_of_the_latest_27_reruns() {
+async fn the_history_knows_the_slots_of_the_latest_25_reruns() {
     let mut fleet = Fleet::new(1);
     fleet.add("x", 0, |job| job);
     fleet.sleep_until(2 * PERIOD + 10).await;
@@ -633,7 +633,7 @@ async fn the_history_knows_the_slots_of_the_latest_27_reruns() {
         fleet.job("x").rerun(fleet.time(PERIOD)).await.unwrap();
         sleep(1).await;
         let runs = fleet.job("x").history().await.unwrap().unwrap().runs;
-        assert!(runs.iter().take(27).all(|run| run.rerun == run.triggered), "{runs:?}");
+        assert!(runs.iter().take(25).all(|run| run.rerun == run.triggered), "{runs:?}");
     }
 }
 

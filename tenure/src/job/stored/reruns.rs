@@ -11,7 +11,7 @@ use crate::client::client::Client;
 use crate::record::Micros;
 
 /// How many entries fit in a note. An older rerun that is still in the history looks like any other trigger.
-const MAX_LISTED: usize = 27;
+const MAX_LISTED: usize = 25;
 
 /// The fence and the slot of each rerun, newest first.
 type Reruns = Vec<(u64, Micros)>;
