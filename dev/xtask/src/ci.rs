@@ -28,7 +28,6 @@ const OF_A_CHANGE: &[Step] = &[
     ("test", || test::main(&[])),
     ("build", test::build),
     ("clippy", lint::clippy),
-    ("loom", test::loom),
     ("slow", || test::tier(Tier::Ci)),
     ("kubernetes", || test::tier(Tier::Kubernetes)),
     ("page", page),
@@ -36,6 +35,7 @@ const OF_A_CHANGE: &[Step] = &[
 ];
 
 const OF_A_RELEASE: &[Step] = &[
+    ("loom", test::loom),
     ("docs", lint::docs),
     ("examples", test::examples),
     ("orm", test::orm),
@@ -64,7 +64,7 @@ const OF_A_RELEASE: &[Step] = &[
 ];
 
 /// The slow tests mostly wait. So in a whole run of `ci`, these steps use the idle processors meanwhile, each in its own process.
-const BESIDE_TESTS: [&str; 2] = ["clippy", "loom"];
+const BESIDE_TESTS: [&str; 1] = ["clippy"];
 
 /// These steps write the files of a release. Each run makes them again, so that none is left from another commit.
 const MAKE_FILES: [&str; 3] = ["crates", "package", "wheels"];

@@ -62,7 +62,7 @@ cargo xtask: tests, checks and benchmarks of tenure
       or with sudo) without starting their services; with --no-install it only says what is missing. `cargo test` needs no server.
   cargo xtask ci [STEP…] [--skip STEP…]
       Runs all checks that a change must pass, or the named steps, which may also be those of a release. A change has:
-      tree layers fmt python deny advisories test build clippy loom slow kubernetes page doctests.
+      tree layers fmt python deny advisories test build clippy slow kubernetes page doctests.
       Some steps, also of a release:
         test, slow     the tiers quick and ci
         loom           the loom models: the code with every order of threads
@@ -78,7 +78,7 @@ cargo xtask: tests, checks and benchmarks of tenure
         pip, wheels    the Python package from its folder and a git URL; its wheels, with all of its tests
         wine           the tests of dev/wine, built for Windows and run under Wine
   cargo xtask release [--skip STEP…]
-      Also runs docs examples orm kubeconfig long optimised features systems msrv hosts fuzz crates servers compat semver
+      Also runs loom docs examples orm kubeconfig long optimised features systems msrv hosts fuzz crates servers compat semver
       interop wine simulate bugs job-bugs chaos-bugs deb package pip wheels, and ends with one table.
       A step that cannot run on this machine fails, unless it is skipped. Another run on the same commit leaves out the
       checks that have passed, except advisories; delete target/passed to repeat them. Without a git host, ADVISORY_DB=/folder

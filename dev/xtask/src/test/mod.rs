@@ -147,7 +147,7 @@ fn left_out(programs: &[Program], unbuilt: &[String], is_left_out: impl Fn(&Test
         text += &format!("  the test programs {}\n", unbuilt.join(", "));
     }
     text + "  the doctests and the loom models: `cargo xtask ci doctests loom`\n\
-            `.ci/run` runs these, but not the tiers long, optimised and compat, or the programs in examples/. \
+            `.ci/run` runs these, but not loom, the tiers long, optimised and compat, or the programs in examples/. \
             `cargo xtask release` runs everything."
 }
 
