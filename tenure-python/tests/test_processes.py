@@ -77,6 +77,23 @@ def test_a_memory_client_refuses_to_work_in_a_child(run):
     assert "created before a fork" in run(source, url="memory:")
 
 
+def test_a_fork_during_the_first_connection_does_not_hang_the_child(run):
+    source = """
+        import threading
+        first = threading.Thread(target=client.ping)
+        first.start()
+        children = []
+        while first.is_alive() and len(children) < 10:
+            if (pid := os.fork()) == 0:
+                client.ping()
+                os._exit(0)
+            children.append(pid)
+            time.sleep(0.002)
+        print(sum(os.waitpid(pid, 0)[1] for pid in children))
+    """
+    assert run(source) == "0"
+
+
 @pytest.mark.long
 def test_forks_while_threads_are_locking(run):
     source = """

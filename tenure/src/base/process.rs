@@ -71,3 +71,28 @@ impl<T: Default> PerProcess<T> {
         if generation.process.has_forked() { generation.of_child.get() } else { &generation.value }
     }
 }
+
+/// Like `LazyLock`, but each process computes its own value. With a shared one, a child that was forked during the
+/// computation would wait forever for a thread that it doesn't have.
+#[cfg(any(feature = "redis", feature = "tls"))]
+#[derive(Debug)]
+pub struct LazyPerProcess<T> {
+    value: PerProcess<OnceLock<T>>,
+    compute: fn() -> T,
+}
+
+#[cfg(any(feature = "redis", feature = "tls"))]
+impl<T> LazyPerProcess<T> {
+    pub(crate) const fn new(compute: fn() -> T) -> Self {
+        Self { value: PerProcess::new(), compute }
+    }
+}
+
+#[cfg(any(feature = "redis", feature = "tls"))]
+impl<T> std::ops::Deref for LazyPerProcess<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        self.value.get().get_or_init(self.compute)
+    }
+}

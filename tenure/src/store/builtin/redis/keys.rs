@@ -20,7 +20,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
@@ -28,6 +28,7 @@ use percent_encoding::percent_decode_str;
 use super::url::{Config, DEFAULT_PREFIX, Topology};
 use crate::base::error::{Result, invalid};
 use crate::base::key::Key;
+use crate::base::process::LazyPerProcess;
 use crate::record::Txid;
 use crate::store::shared::commit::KeyForMessage;
 
@@ -164,7 +165,7 @@ impl Keys {
         /// Enough numbers to hit every slot at least once.
         const ENOUGH_NUMBERS: u32 = 110_000;
         /// For each slot, the smallest number whose digits hash to that slot.
-        static NUMBER_OF_SLOT: LazyLock<Vec<u32>> = LazyLock::new(|| {
+        static NUMBER_OF_SLOT: LazyPerProcess<Vec<u32>> = LazyPerProcess::new(|| {
             let mut numbers = vec![0; usize::from(SLOTS)];
             // Count down, so that each slot's smallest number is written last.
             for number in (0..ENOUGH_NUMBERS).rev() {

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::CryptoProvider;
@@ -15,6 +15,7 @@ use rustls::{ClientConfig, RootCertStore};
 use super::verifier::{Trust, Verifier, public_key};
 use crate::base::env;
 use crate::base::error::{Cause, Error, Result, invalid};
+use crate::base::process::LazyPerProcess;
 use crate::store::shared::net::read_file;
 use crate::store::shared::net::tls::{Tls, Verify};
 use crate::store::shared::url::shorten_for_message;
@@ -23,7 +24,7 @@ use crate::store::shared::url::shorten_for_message;
 const MAX_FILE: usize = 16 << 20;
 
 /// The system's trusted CAs. Reading them takes milliseconds, so it's done once per process.
-static SYSTEM_ROOTS: LazyLock<Result<Vec<CertificateDer<'static>>>> = LazyLock::new(read_system_roots);
+static SYSTEM_ROOTS: LazyPerProcess<Result<Vec<CertificateDer<'static>>>> = LazyPerProcess::new(read_system_roots);
 
 impl Tls {
     /// Reads the files and builds the rustls configuration.
