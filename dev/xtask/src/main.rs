@@ -8,7 +8,7 @@
 //! | `simulate.rs`, `chaos.rs`, `compat/`, `tx_soak.rs`, `bench.rs` | the command of that name |
 //! | `bugs.rs` | `simulate --bugs`, `chaos --bugs` |
 //! | `peers.rs` | `bench --peers`, `interop` |
-//! | `python.rs` | the Python package's part of `test`, `ci` and `release` |
+//! | `python.rs` | the Python package's part of `test`, `ci` and `release`; `venv.rs` has its environment |
 //! | `versions.rs` | `servers` |
 //! | `package.rs`, `publish.rs` | `package`, `publish`; `notices.rs` gathers the licenses |
 //!
@@ -47,6 +47,7 @@ mod test;
 mod toolchain;
 mod tree;
 mod tx_soak;
+mod venv;
 mod versions;
 mod workspace;
 

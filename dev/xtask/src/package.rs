@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::run::{cargo, command, output, read, run, target_folder};
 use crate::workspace::cargo_test;
-use crate::{NOT_RUN, Outcome, notices, python, servers, toolchain};
+use crate::{NOT_RUN, Outcome, notices, servers, toolchain, venv};
 
 const SUMMARY: &str = "runs a command under a distributed lock, and shows who holds which lock";
 const DETAILS: &str =
@@ -82,7 +82,7 @@ fn build((processor, architecture): (&str, &str)) -> Result<PathBuf, String> {
         servers::ensure_musl()?;
         cargo("build")
     } else {
-        let python = python::environment(&["cargo-zigbuild==0.25.1", python::ZIG])?;
+        let python = venv::environment(&["cargo-zigbuild==0.25.1", venv::ZIG])?;
         let mut build = command(python.with_file_name("cargo-zigbuild"));
         build.arg("zigbuild").env("CARGO_ZIGBUILD_PYTHON_PATH", python);
         build

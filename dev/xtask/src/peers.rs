@@ -5,13 +5,13 @@
 use std::path::absolute;
 
 use crate::run::{command, run, target_folder};
-use crate::{Outcome, python};
+use crate::{Outcome, venv};
 
 pub(crate) const FOLDER: &str = "dev/benchmarks/peers";
 
 /// Runs one of the programs.
 pub(crate) fn main(program: &str, args: &[&str]) -> Outcome {
-    let python = python::environment(&[&requirements()])?;
+    let python = venv::environment(&[&requirements()])?;
     let build = absolute(target_folder().join("peers")).map_err(|error| format!("there is no folder: {error}"))?;
     // With `-B`, Python leaves no bytecode among the sources.
     run(command(&python).arg("-B").arg(format!("{FOLDER}/{program}")).args(args).env("BUILD", &build))?;

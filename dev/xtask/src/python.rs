@@ -1,48 +1,17 @@
-//! The Python package's tests, lints and wheels, and the virtual environment that all Python programs here share.
+//! The Python package's tests, lints and wheels.
 
 use std::fs;
 use std::path::{Path, PathBuf, absolute};
 use std::process::Command;
 
-use crate::run::{command, output, run, stdout, target_folder};
+use crate::run::{command, run, stdout, target_folder};
+use crate::venv::{ZIG, environment, environment_in, folder, has_python, pip_install};
 use crate::workspace::cargo_build;
 use crate::{NOT_RUN, Outcome, notices, package, peers, servers, toolchain};
 
 pub(crate) const PACKAGE: &str = "tenure-python";
 /// `cargo xtask test` hands a filter that starts with this to pytest.
 pub(crate) const FILTER: &str = "python::";
-pub(crate) const ZIG: &str = "ziglang==0.17.1";
-
-/// Installs packages into the shared virtual environment, and returns its Python.
-pub(crate) fn environment(packages: &[&str]) -> Result<PathBuf, String> {
-    environment_in(&folder()?.join("venv"), packages)
-}
-
-fn environment_in(folder: &Path, packages: &[&str]) -> Result<PathBuf, String> {
-    if !has_python() {
-        return Err("This needs Python 3.15 or later as `python3`, with its module venv. Install it".to_owned());
-    }
-    let python = folder.join("bin/python");
-    if !python.exists() {
-        run(command("python3").args(["-m", "venv"]).arg(folder))?;
-    }
-    run(pip_install(&python).args(packages))?;
-    Ok(python)
-}
-
-fn pip_install(python: &Path) -> Command {
-    let mut pip = command(python);
-    pip.args(["-m", "pip", "install", "--quiet"]);
-    pip
-}
-
-fn has_python() -> bool {
-    output(command("python3").args(["-c", "import ensurepip, sys; sys.exit(sys.version_info < (3, 15))"])).is_some()
-}
-
-fn folder() -> Result<PathBuf, String> {
-    absolute(target_folder().join("python")).map_err(|error| format!("there is no target folder: {error}"))
-}
 
 fn group(name: &str) -> String {
     format!("--group={PACKAGE}/pyproject.toml:{name}")
