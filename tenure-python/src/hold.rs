@@ -51,7 +51,7 @@ impl Hold {
 
     /// Returns `None` in a forked child, where the lock is the parent's.
     fn own_grant(&self) -> Option<&Arc<Grant>> {
-        self.grant.get().filter(|_| !self.process.has_forked())
+        if self.process.has_forked() { None } else { self.grant.get() }
     }
 
     fn any_grant(&self) -> PyResult<&Grant> {

@@ -62,7 +62,10 @@ struct Work {
 
 impl Work {
     fn poll(&mut self, waker: &Waker) -> Poll<()> {
-        let Some(task) = self.task.as_mut().filter(|_| !self.process.has_forked()) else { return Poll::Ready(()) };
+        if self.process.has_forked() {
+            return Poll::Ready(());
+        }
+        let Some(task) = &mut self.task else { return Poll::Ready(()) };
         let _timers = self.runtime.enter();
         task.poll(&mut Context::from_waker(waker))
     }
