@@ -259,6 +259,8 @@ fn a_line_that_is_not_run_as_under_cron_gets_a_warning() {
     for (lines, jobs, expected) in [
         ("MAILTO=ops@example.com", 1, "start `tenure cron` with --on-failure CMD"),
         ("RANDOM_DELAY=10", 1, "is ignored"),
+        ("TENURE_EVICTION=allow", 1, "in the environment of `tenure cron`"),
+        ("TENURE_ACTIVE_ACTIVE=allow", 1, "in the environment of `tenure cron`"),
         ("TZ=Europe/Berlin", 1, "add CRON_TZ"),
         ("PATH=$PATH:/opt/bin", 1, "not expanded"),
         ("# tenure: old\n# @daily ./old", 1, "no job directly below"),

@@ -73,8 +73,32 @@ fn nothing_from_a_substitution_is_stored() {
     assert_check(&leaking.map(|command| format!("@daily {command}")), Some("text from a command substitution"));
 
     let harmless = ["KEY=\"$(echo hunter2)\" ./dump", "./dump $(cat hunter2.sh) <(rake hunter2)", "$(pwd)/dump"];
-    let named = leaking.map(|command| format!("# tenure: dump\n@daily {command}"));
-    for crontab in named.into_iter().chain(harmless.map(|command| format!("@daily {command}"))) {
+    assert_stored_without_secret(&leaking, &harmless);
+}
+
+#[test]
+fn nothing_from_a_parameter_expansion_is_stored() {
+    let leaking = [
+        "KEY=${KEY:-a hunter2} ./dump",
+        "KEY=\"${KEY:-\"a hunter2\"}\" ./dump",
+        "KEY=${A:-${B}\thunter2} ./dump",
+        "cd ${DIR:-a && hunter2} && ./dump",
+    ];
+    assert_check(&leaking.map(|command| format!("@daily {command}")), Some("text from a parameter expansion"));
+
+    let harmless = [
+        "KEY=\"${KEY:-a hunter2}\" ./dump",
+        "KEY=${KEY:-a\\ hunter2} ./dump",
+        "./dump ${KEY:-a hunter2.sh --hunter2 b}",
+        "${HOME}/bin/dump ${KEY} -x",
+    ];
+    assert_stored_without_secret(&leaking, &harmless);
+}
+
+/// Checks that these commands, once the `leaking` ones are named, store the program `dump` and not the secret.
+fn assert_stored_without_secret(leaking: &[&str], harmless: &[&str]) {
+    let named = leaking.iter().map(|command| format!("# tenure: dump\n@daily {command}"));
+    for crontab in named.chain(harmless.iter().map(|command| format!("@daily {command}"))) {
         let checked = check(&crontab);
         let stored = [checked.all("name"), checked.all("stored_command")].concat().join(" ");
         assert!(checked.code == 0 && stored.matches("dump").count() == 2, "{crontab}: {stored} {:?}", checked.said);

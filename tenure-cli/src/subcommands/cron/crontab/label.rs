@@ -26,9 +26,9 @@ pub(super) fn whole(command: &str) -> String {
 
 /// Keeps the command's programs, scripts, tasks and long option names.
 ///
-/// All other words are replaced by [`HIDDEN`], and so is everything in a command substitution.
+/// All other words are replaced by [`HIDDEN`], and so is everything in a command substitution or in `${…}`.
 pub(super) fn without_secrets(command: &str) -> String {
-    let command = &substitutions::separate(command).outside;
+    let command = &substitutions::join_expansions(&substitutions::separate(command).outside);
     // An unclosed quote yields no words, which hides the whole command.
     let words = shlex::split(command).unwrap_or_default();
     let main_program = name::program(command);

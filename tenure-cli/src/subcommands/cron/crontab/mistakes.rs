@@ -106,18 +106,26 @@ fn follows_placement(name: &str, words: &[String]) -> bool {
     (0..words.len()).any(|index| words[index] == name && ends_with_placement(&words[..index]))
 }
 
-/// Finds a default name that has text from a command substitution. The message must not quote it.
+/// Finds a default name that has text from a command substitution or from `${…}`. The message must not quote it.
 pub(super) fn of_default_name(command: &str) -> Option<Mistake> {
     let program = name::program(command)?;
+    let is_program_of = |command: &str| name::program(command).as_ref() == Some(&program);
     let separated = substitutions::separate(command);
     let unquoted = separated.inside.replace(['\'', '"', '\\'], "");
-    let is_from_substitution =
-        unquoted.contains(&program) && name::program(&separated.outside).as_ref() != Some(&program);
-    is_from_substitution.then(|| Mistake {
-        message: "this job's default name would store text from a command substitution, which may be a secret. Write \
-                  `# tenure: NAME` above it, with the same name on all machines. If the job has already run, then \
-                  forget its old name, which `tenure jobs` shows"
-            .to_owned(),
+
+    let source = if unquoted.contains(&program) && !is_program_of(&separated.outside) {
+        "a command substitution"
+    } else if !is_program_of(&substitutions::join_expansions(command)) {
+        "a parameter expansion"
+    } else {
+        return None;
+    };
+    Some(Mistake {
+        message: format!(
+            "this job's default name would store text from {source}, which may be a secret. Write `# tenure: NAME` \
+             above it, with the same name on all machines. If the job has already run, then forget its old name, which \
+             `tenure jobs` shows"
+        ),
         is_only_about_secrecy: true,
     })
 }

@@ -247,7 +247,13 @@ impl Parser {
                 "TENURE_TAGS does not tag a machine here, because every machine reads this file. Set it in the \
                  environment of `tenure cron`, or pass --tag",
             ),
-            "RANDOM_DELAY" => self.warn("RANDOM_DELAY is ignored. To delay a job by up to 5 minutes, write `# tenure: --spread 5m` above its line"),
+            "TENURE_EVICTION" | "TENURE_ACTIVE_ACTIVE" => self.warn(format!(
+                "{name} doesn't apply to the daemon's connection here. Set it in the environment of `tenure cron`"
+            )),
+            "RANDOM_DELAY" => self.warn(
+                "RANDOM_DELAY is ignored. To delay a job by up to 5 minutes, write `# tenure: --spread 5m` above its \
+                 line",
+            ),
             "PATH" if value.contains(['$', '~']) => {
                 self.warn("$ and ~ are not expanded in a crontab. Write PATH in full")
             }

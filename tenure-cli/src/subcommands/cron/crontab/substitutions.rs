@@ -40,6 +40,22 @@ pub(super) fn separate(command: &str) -> Separated {
     separated
 }
 
+/// Escapes the blanks inside each `${…}`, so that `shlex` keeps it in one word, as a shell's parser does.
+pub(super) fn join_expansions(command: &str) -> String {
+    let mut joined = String::new();
+    let mut open_braces = 0;
+    for letter in command.chars() {
+        match letter {
+            '{' if joined.ends_with('$') => open_braces += 1,
+            '}' if open_braces > 0 => open_braces -= 1,
+            ' ' | '\t' if open_braces > 0 && !joined.ends_with('\\') => joined.push('\\'),
+            _ => {}
+        }
+        joined.push(letter);
+    }
+    joined
+}
+
 /// Returns the command without its comment, and with `x` in place of each byte that is quoted, escaped, substituted or
 /// inside `${…}`. Any operator that is left is a real one, at its original position.
 ///
