@@ -477,16 +477,45 @@ async fn moving_a_failed_predecessor_does_not_release_its_followers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rerun_of_an_earlier_slot_does_not_hide_a_failed_retry() {
-    let mut fleet = Fleet::new(1);
-    let is_broken = fleet.add("extract", 1, |job| job);
-    fleet.sleep_until(2 * PERIOD + 10).await;
-    is_broken.store(true, Relaxed);
-    fleet.job("extract").retry().await.unwrap();
-    sleep(10).await;
-    fleet.job("extract").rerun(fleet.time(PERIOD)).await.unwrap();
-    sleep(10).await;
-    assert!(once(fleet.job("report").every(secs(PERIOD)).after("extract").timeout(secs(5))).await.is_err());
+async fn only_the_latest_run_of_the_paired_slot_or_a_later_success_decides() {
+    #[derive(Clone, Copy, Debug)]
+    enum Step {
+        Retry,
+        Trigger,
+        RerunPaired,
+        RerunEarlier,
+    }
+    let steps = [Step::Retry, Step::Trigger, Step::RerunPaired, Step::RerunEarlier];
+    let first_runs: Vec<_> = steps.into_iter().flat_map(|step| [(step, true), (step, false)]).collect();
+    // A retry is refused after some triggered runs.
+    let second_runs = &first_runs[2..];
+
+    for pair in first_runs.iter().flat_map(|first| second_runs.iter().map(move |second| [*first, *second])) {
+        let mut fleet = Fleet::new(1);
+        fleet.sleep_until(2 * PERIOD - 5).await;
+        let is_broken = fleet.add("extract", 1, |job| job);
+        sleep(10).await;
+        let mut may_start = true;
+        for (step, succeeds) in pair {
+            is_broken.store(!succeeds, Relaxed);
+            let extract = fleet.job("extract");
+            match step {
+                Step::Retry => extract.retry().await.unwrap(),
+                Step::Trigger => _ = extract.trigger().await.unwrap(),
+                Step::RerunPaired => _ = extract.rerun(fleet.time(2 * PERIOD)).await.unwrap(),
+                Step::RerunEarlier => _ = extract.rerun(fleet.time(PERIOD)).await.unwrap(),
+            }
+            sleep(5).await;
+            may_start = match step {
+                Step::Retry | Step::RerunPaired => succeeds,
+                Step::Trigger => may_start || succeeds,
+                Step::RerunEarlier => may_start,
+            };
+        }
+        assert_eq!(fleet.starts_of("extract").len(), 3, "{pair:?}");
+        let report = fleet.job("report").every(secs(PERIOD)).after("extract").timeout(secs(5));
+        assert_eq!(once(report).await.is_ok(), may_start, "{pair:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

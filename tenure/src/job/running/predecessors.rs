@@ -22,6 +22,33 @@ use crate::record::{Micros, micros};
 /// How long a predecessor usually takes to record the start of a slot that is due.
 const TIME_TO_START: Duration = Duration::from_secs(10);
 
+/// Which of a predecessor's slots ours depends on.
+#[derive(Clone, Copy)]
+struct Pairing {
+    /// Its latest slot at or before ours.
+    paired: Micros,
+    /// A success for this slot or a later one counts.
+    required: Micros,
+    /// Whether its schedule began after `paired`, so that any slot from `required` on stands in for that one.
+    was_never_due: bool,
+}
+
+impl Pairing {
+    /// Returns `true` for a success that counts, and `false` for an attempt at the paired slot that hasn't succeeded,
+    /// which voids an earlier success. Any other run, such as an extra one that failed, has no bearing on our slot.
+    fn verdict(self, state: &State, run: &RunRecord) -> Option<bool> {
+        let slot = run.shown_numbers().slot;
+        if slot < self.required {
+            return None;
+        }
+        if run.has_succeeded() {
+            return (run.rerun.is_some() || state.counts_as_success(run)).then_some(true);
+        }
+        let is_extra_run = run.is_triggered() && run.rerun.is_none();
+        (!is_extra_run && (slot == self.paired || self.was_never_due)).then_some(false)
+    }
+}
+
 /// Returns the first predecessor that hasn't succeeded for its latest slot at or before ours.
 pub(super) async fn first_unfinished(waiter: &Waiter<'_>) -> Result<Option<Blocker>> {
     for predecessor in &waiter.plan.after {
@@ -55,10 +82,8 @@ async fn check(waiter: &Waiter<'_>, job: &Key) -> Result<Option<Blocker>> {
     let was_never_due = paired <= state.timetable.start.time() && state.timetable.next > paired;
     // A slot of the previous schedule then stands in for the paired one, unless it's closer to the slot before.
     let required = if was_never_due { paired.midpoint(schedule.slot_before(paired)?) } else { paired };
-    let is_stand_in_unfinished =
-        was_never_due && state.run.as_ref().is_some_and(|run| run.rerun.is_none() && !run.has_succeeded());
-    let is_settled = !is_stand_in_unfinished && !is_unsettled(&state, paired, waiter.clock.now());
-    if is_settled && has_succeeded(client, job, &state, required).await? {
+    let pairing = Pairing { paired, required, was_never_due };
+    if !is_held_back(&state, paired, waiter.clock.now()) && has_succeeded(client, job, &state, pairing).await? {
         return Ok(None);
     }
 
@@ -74,36 +99,27 @@ async fn check(waiter: &Waiter<'_>, job: &Key) -> Result<Option<Blocker>> {
     Ok(Some(before_start(waiter, watched, &state)))
 }
 
-/// Whether an earlier success says nothing about the `paired` slot: an operator has repeated that slot, so far without
-/// success, or it's still waiting to start, so that only a triggered run can have succeeded.
-fn is_unsettled(state: &State, paired: Micros, now: Micros) -> bool {
-    let is_being_redone =
-        state.run.as_ref().is_some_and(|run| run.shown_numbers().slot == paired && !run.has_succeeded());
-    // A rerun of an earlier slot replaces the record of such a failure.
-    let hides_failure = state.previous_failure.is_some()
-        && state.run.as_ref().is_some_and(|run| run.slot == paired && run.rerun.is_some_and(|slot| slot < paired));
-    let is_held_back = state.is_waiting_at(now) || now < paired + state.timetable.spread;
-    is_being_redone || hides_failure || (state.timetable.next <= paired && is_held_back)
+/// Whether the `paired` slot is still waiting to start, so that only a triggered run can have succeeded.
+fn is_held_back(state: &State, paired: Micros, now: Micros) -> bool {
+    state.timetable.next <= paired && (state.is_waiting_at(now) || now < paired + state.timetable.spread)
 }
 
-/// Whether the job has a success for the `required` slot or a later one.
-async fn has_succeeded(client: &Client, job: &Key, state: &State, required: Micros) -> Result<bool> {
-    if state.success_slot >= Some(required) || state.run.as_ref().is_some_and(|run| covers(state, run, required)) {
-        return Ok(true);
+/// Whether the newest of the job's runs that has a [verdict](Pairing::verdict) is a success.
+async fn has_succeeded(client: &Client, job: &Key, state: &State, pairing: Pairing) -> Result<bool> {
+    if let Some(verdict) = state.run.as_ref().and_then(|run| pairing.verdict(state, run)) {
+        return Ok(verdict);
     }
+    let has_ever_succeeded = state.success_slot >= Some(pairing.required);
     // Earlier releases drop `success_slot`. No success ends before its slot, so its end can still rule the history out.
-    if state.success < Some(required) {
+    if !has_ever_succeeded && state.success < Some(pairing.required) {
         return Ok(false);
     }
+
     let mut runs: Vec<RunRecord> = Pages::read(client, job, ReadFor::Decision).await?.records().collect();
     mark_reruns(client, job, &mut runs, ReadFor::Decision).await?;
-    Ok(runs.iter().any(|run| covers(state, run, required)))
-}
-
-/// Whether `run` is a success for the `required` slot or a later one.
-fn covers(state: &State, run: &RunRecord, required: Micros) -> bool {
-    let is_success = if run.rerun.is_some() { run.has_succeeded() } else { state.counts_as_success(run) };
-    is_success && run.shown_numbers().slot >= required
+    // An attempt whose end was recorded late can be there twice, and its success then wins.
+    let newest = runs.iter().filter_map(|run| Some((run.id(), pairing.verdict(state, run)?))).max();
+    Ok(newest.map_or(has_ever_succeeded, |(_, verdict)| verdict))
 }
 
 /// Describes a predecessor that isn't running.
