@@ -82,6 +82,8 @@ fn nothing_from_a_parameter_expansion_is_stored() {
         "KEY=${KEY:-a hunter2} ./dump",
         "KEY=\"${KEY:-\"a hunter2\"}\" ./dump",
         "KEY=${A:-${B}\thunter2} ./dump",
+        "KEY=${KEY:-a\\} hunter2} ./dump",
+        "KEY=${KEY:-'}' hunter2} ./dump",
         "cd ${DIR:-a && hunter2} && ./dump",
     ];
     assert_check(&leaking.map(|command| format!("@daily {command}")), Some("text from a parameter expansion"));
@@ -91,8 +93,14 @@ fn nothing_from_a_parameter_expansion_is_stored() {
         "KEY=${KEY:-a\\ hunter2} ./dump",
         "./dump ${KEY:-a hunter2.sh --hunter2 b}",
         "${HOME}/bin/dump ${KEY} -x",
+        "KEY='k9${' ./dump --name {} hunter2",
+        "KEY=\\${ ./dump",
     ];
     assert_stored_without_secret(&leaking, &harmless);
+    assert_check(
+        &["${PHP:-php -d a=b} artisan", "${APP:?is unset}/dump"].map(|command| format!("@daily {command}")),
+        None,
+    );
 }
 
 /// Checks that these commands, once the `leaking` ones are named, store the program `dump` and not the secret.

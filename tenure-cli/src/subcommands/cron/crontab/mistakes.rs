@@ -112,10 +112,11 @@ pub(super) fn of_default_name(command: &str) -> Option<Mistake> {
     let is_program_of = |command: &str| name::program(command).as_ref() == Some(&program);
     let separated = substitutions::separate(command);
     let unquoted = separated.inside.replace(['\'', '"', '\\'], "");
+    let is_name_of_variable = command.contains(&format!("${{{program}"));
 
     let source = if unquoted.contains(&program) && !is_program_of(&separated.outside) {
         "a command substitution"
-    } else if !is_program_of(&substitutions::join_expansions(command)) {
+    } else if !is_name_of_variable && !is_program_of(&substitutions::join_expansions(command)) {
         "a parameter expansion"
     } else {
         return None;
@@ -123,8 +124,8 @@ pub(super) fn of_default_name(command: &str) -> Option<Mistake> {
     Some(Mistake {
         message: format!(
             "this job's default name would store text from {source}, which may be a secret. Write `# tenure: NAME` \
-             above it, with the same name on all machines. If the job has already run, then forget its old name, which \
-             `tenure jobs` shows"
+             above it, with the same name on all machines. If the job has already run, keep the name that `tenure jobs` \
+             shows, or forget that name if it has a secret"
         ),
         is_only_about_secrecy: true,
     })

@@ -43,15 +43,22 @@ pub(super) fn separate(command: &str) -> Separated {
 /// Escapes the blanks inside each `${…}`, so that `shlex` keeps it in one word, as a shell's parser does.
 pub(super) fn join_expansions(command: &str) -> String {
     let mut joined = String::new();
-    let mut open_braces = 0;
-    for letter in command.chars() {
-        match letter {
-            '{' if joined.ends_with('$') => open_braces += 1,
-            '}' if open_braces > 0 => open_braces -= 1,
-            ' ' | '\t' if open_braces > 0 && !joined.ends_with('\\') => joined.push('\\'),
-            _ => {}
+    let mut open = Vec::new();
+    // For each open expansion, how many quotes were open at its start. Only a brace at that level closes it.
+    let mut expansions = Vec::new();
+    let mut rest = command;
+    while !rest.is_empty() {
+        if rest.starts_with("${") && open.last() != Some(&Open::SingleQuote) {
+            expansions.push(open.len());
+        } else if rest.starts_with('}') && expansions.last() == Some(&open.len()) {
+            expansions.pop();
+        } else if rest.starts_with([' ', '\t']) && !expansions.is_empty() {
+            joined.push('\\');
         }
-        joined.push(letter);
+
+        let (piece, after_piece) = rest.split_at(read_piece(rest, &mut open));
+        joined += piece;
+        rest = after_piece;
     }
     joined
 }
