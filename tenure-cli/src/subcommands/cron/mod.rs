@@ -125,7 +125,7 @@ pub(crate) struct Cron {
     #[arg(long, value_name = "CMD")]
     on_failure: Option<String>,
 
-    /// Run CMD with /bin/sh once when something needs a person, and once when that is over: a line without its own
+    /// Run CMD with /bin/sh once when something needs attention, and once when that is over: a line without its own
     /// --on-change fails or is slow, the store is down, or names conflict. It receives the same variables as --on-failure.
     /// TENURE_NAME is the incident's key, TENURE_EVENT is failing or recovered, and TENURE_REASON says why
     #[arg(long, value_name = "CMD")]

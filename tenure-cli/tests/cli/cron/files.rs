@@ -261,6 +261,7 @@ fn a_line_that_is_not_run_as_under_cron_gets_a_warning() {
         ("RANDOM_DELAY=10", 1, "is ignored"),
         ("TENURE_EVICTION=allow", 1, "in the environment of `tenure cron`"),
         ("TENURE_ACTIVE_ACTIVE=allow", 1, "in the environment of `tenure cron`"),
+        ("TENURE_HOSTNAME=web1", 1, "in the environment of `tenure cron`"),
         ("TZ=Europe/Berlin", 1, "add CRON_TZ"),
         ("PATH=$PATH:/opt/bin", 1, "not expanded"),
         ("# tenure: old\n# @daily ./old", 1, "no job directly below"),

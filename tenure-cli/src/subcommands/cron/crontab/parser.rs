@@ -247,9 +247,8 @@ impl Parser {
                 "TENURE_TAGS does not tag a machine here, because every machine reads this file. Set it in the \
                  environment of `tenure cron`, or pass --tag",
             ),
-            "TENURE_EVICTION" | "TENURE_ACTIVE_ACTIVE" => self.warn(format!(
-                "{name} doesn't apply to the daemon's connection here. Set it in the environment of `tenure cron`"
-            )),
+            "TENURE_ACTIVE_ACTIVE" | "TENURE_EVICTION" | "TENURE_HOSTNAME" => self
+                .warn(format!("{name} has no effect on the daemon here. Set it in the environment of `tenure cron`")),
             "RANDOM_DELAY" => self.warn(
                 "RANDOM_DELAY is ignored. To delay a job by up to 5 minutes, write `# tenure: --spread 5m` above its \
                  line",

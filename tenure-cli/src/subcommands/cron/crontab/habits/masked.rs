@@ -85,7 +85,7 @@ fn masking_pipe(line: &Line<'_>, script: &Script, steps: &[Step<'_>], later: &[L
         };
         format!(
             "Set `SHELL=/bin/bash` above the job and its comment, and start the shell command with `set -o pipefail;`, \
-             which dash rejects{side_effect}"
+             which older versions of dash reject{side_effect}"
         )
     };
     Some(format!("a pipeline exits with the status of its last program, so failed work counts as a success. {cure}"))

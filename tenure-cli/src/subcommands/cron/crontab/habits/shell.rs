@@ -12,6 +12,10 @@ use super::super::substitutions;
 use super::words::{Script, has_short_option, scripts, steps, texts};
 use super::{Job, advice_to_keep_name, background};
 
+/// Variables that bash sets and dash doesn't, each with a replacement that works in both.
+const PORTABLE_VARIABLES: [(&str, &str); 4] =
+    [("HOSTNAME", "$(uname -n)"), ("RANDOM", "$(shuf -i 0-32767 -n 1)"), ("UID", "$(id -ru)"), ("EUID", "$(id -u)")];
+
 /// Sets the command that the job's shell runs. Returns a fault if this machine can't run the line as it's meant.
 ///
 /// The job's SHELL stays as it is, so its hook and any `flock -c` are unaffected.
@@ -45,7 +49,7 @@ pub(in crate::subcommands::cron::crontab) fn adapt(job: &mut Job, features: &mut
     {
         return Some(fault);
     }
-    rejected_pipefail(job, features).or_else(|| empty_host_name(job, features))
+    rejected_pipefail(job, features).or_else(|| empty_variable(job, features))
 }
 
 /// Whether it's worth starting a process to check the syntax. A file can have thousands of lines.
@@ -87,17 +91,28 @@ fn sets_pipefail(script: &Script) -> bool {
     )
 }
 
-/// In the name of a backup or a log, this lets the machines overwrite each other's files.
-fn empty_host_name(job: &Job, features: &mut Features) -> Option<String> {
+/// In the name of a backup or a log, this lets runs overwrite each other's files.
+fn empty_variable(job: &Job, features: &mut Features) -> Option<String> {
+    if !job.has_pipefail && !job.has_stand_in {
+        return None;
+    }
+    let (name, replacement) = PORTABLE_VARIABLES.into_iter().find(|(name, _)| {
+        expands_without_setting(&job.written_command, name)
+            && !job.has_variable(name)
+            && !features.has(job.shell(), Feature::Variable(name))
+    })?;
+    Some(format!("{}. Write `{replacement}`{}", Feature::Variable(name).harm_without(), advice_to_keep_name(job)))
+}
+
+fn expands_without_setting(command: &str, name: &str) -> bool {
     // Single quotes leave the variable to another shell, and a sourced file may set it.
-    let expanded: String = job.written_command.split('\'').step_by(2).collect();
-    let mut words = expanded.split(|letter: char| !letter.is_alphanumeric() && !"_${".contains(letter));
-    let may_set_it =
-        expanded.contains("HOSTNAME=") || expanded.split([' ', ';', '(']).any(|word| word == "." || word == "source");
-    let is_used = !may_set_it && words.any(|word| word.ends_with("$HOSTNAME") || word.ends_with("${HOSTNAME"));
-    let is_empty = is_used
-        && (job.has_pipefail || job.has_stand_in)
-        && !job.has_variable("HOSTNAME")
-        && !features.has(job.shell(), Feature::HostName);
-    is_empty.then(|| format!("{}. Write `$(uname -n)`{}", Feature::HostName.harm_without(), advice_to_keep_name(job)))
+    let expanded: String = command.split('\'').step_by(2).collect();
+    let sources_file = expanded.split([' ', ';', '(']).any(|word| word == "." || word == "source");
+    if sources_file || expanded.contains(&format!("{name}=")) {
+        return false;
+    }
+    expanded.split('$').skip(1).any(|after_dollar| {
+        let after_name = after_dollar.trim_start_matches('{').strip_prefix(name);
+        after_name.is_some_and(|rest| !rest.starts_with(|letter: char| letter.is_alphanumeric() || letter == '_'))
+    })
 }

@@ -105,8 +105,14 @@ pub(in super::super) fn is_dump_pipeline(stages: &[impl AsRef<[Token]>]) -> bool
 }
 
 fn is_dump(words: &[&str]) -> bool {
-    // This is what is left of a substitution, as in `env $(cat file) pg_dump`.
-    let words: &[&str] = &words.iter().copied().filter(|word| *word != "$").collect::<Vec<_>>();
+    // A `$` is what is left of a substitution. It may stand for options, as in `ssh $(cat options) db1 pg_dump`.
+    let as_options: Vec<&str> = words.iter().copied().filter(|word| *word != "$").collect();
+    // Or it stands for one word. An assignment passes both after `env` and as the container after `docker exec`.
+    let as_words: Vec<&str> = words.iter().map(|&word| if word == "$" { "A=b" } else { word }).collect();
+    runs_dump(&as_options) || runs_dump(&as_words)
+}
+
+fn runs_dump(words: &[&str]) -> bool {
     let command = remote_command(words).unwrap_or(local_command(words));
     // ssh may receive the whole command as one word, whose status is only the dump's if it runs nothing else.
     let first_word = command.first().filter(|word| !word.contains(['|', ';', '&']));

@@ -16,30 +16,31 @@ pub(in super::super) enum Feature {
     Redirection,
     /// `&>>`
     AppendingRedirection,
-    /// It sets `$HOSTNAME`.
-    HostName,
+    /// It sets this variable itself.
+    Variable(&'static str),
 }
 
 impl Feature {
     /// A script that only succeeds in a shell with this feature.
-    fn probe(self) -> &'static str {
+    fn probe(self) -> String {
         match self {
-            Self::Pipefail => "set -o pipefail",
+            Self::Pipefail => "set -o pipefail".to_owned(),
             // Any other shell runs `false` in the background, or reports a syntax error.
-            Self::Redirection => "! { false &>/dev/null; }",
-            Self::AppendingRedirection => "! { false &>>/dev/null; }",
-            Self::HostName => r#"[ "$HOSTNAME" ]"#,
+            Self::Redirection => "! { false &>/dev/null; }".to_owned(),
+            Self::AppendingRedirection => "! { false &>>/dev/null; }".to_owned(),
+            Self::Variable(name) => format!(r#"[ "${name}" ]"#),
         }
     }
 
-    pub(super) fn harm_without(self) -> &'static str {
-        match self {
-            Self::Pipefail => "this line's shell has no `pipefail`, so a failed dump counts as a success",
+    pub(super) fn harm_without(self) -> String {
+        let harm = match self {
+            Self::Pipefail => "has no `pipefail`, so a failed dump counts as a success",
             Self::Redirection | Self::AppendingRedirection => {
-                "this line's shell reads `&>` as `&` and `>`, so the work runs in the background without its lock"
+                "reads `&>` as `&` and `>`, so the work runs in the background without its lock"
             }
-            Self::HostName => "this line's shell leaves $HOSTNAME empty, so all machines get the same text",
-        }
+            Self::Variable(name) => &format!("leaves ${name} empty, so all runs get the same text"),
+        };
+        format!("this line's shell {harm}")
     }
 }
 
@@ -49,7 +50,7 @@ pub(in crate::subcommands::cron::crontab) struct Features(HashMap<(String, Featu
 
 impl Features {
     pub(in super::super) fn has(&mut self, shell: &str, feature: Feature) -> bool {
-        let passes_probe = || succeeds(shell, &["-c", feature.probe()]) == Some(true);
+        let passes_probe = || succeeds(shell, &["-c", &feature.probe()]) == Some(true);
         HAVE_EVERY_FEATURE.contains(&file_name(shell))
             || *self.0.entry((shell.to_owned(), feature)).or_insert_with(passes_probe)
     }
