@@ -74,21 +74,20 @@ impl<T: Default> PerProcess<T> {
 
 /// Like `LazyLock`, but each process computes its own value. With a shared one, a child that was forked during the
 /// computation would wait forever for a thread that it doesn't have.
-#[cfg(any(feature = "redis", feature = "tls"))]
+#[cfg_attr(not(feature = "redis"), allow(dead_code, unreachable_pub, reason = "only Redis and TLS use it"))]
 #[derive(Debug)]
 pub struct LazyPerProcess<T> {
     value: PerProcess<OnceLock<T>>,
     compute: fn() -> T,
 }
 
-#[cfg(any(feature = "redis", feature = "tls"))]
 impl<T> LazyPerProcess<T> {
+    #[cfg_attr(not(feature = "redis"), allow(dead_code, reason = "only Redis and TLS use it"))]
     pub(crate) const fn new(compute: fn() -> T) -> Self {
         Self { value: PerProcess::new(), compute }
     }
 }
 
-#[cfg(any(feature = "redis", feature = "tls"))]
 impl<T> std::ops::Deref for LazyPerProcess<T> {
     type Target = T;
 
