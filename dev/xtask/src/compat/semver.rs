@@ -6,9 +6,12 @@ use crate::releases::{LATEST, commit};
 use crate::run::{cargo, output, run, watch};
 use crate::workspace::LIBRARIES;
 
-/// A finding is intended if it contains one of these. Each needs an upgrade step in the changelog. Empty this list
-/// after a release.
-const INTENDED: &[&str] = &[];
+/// A finding is intended if it contains one of these. Each that can break a program needs an upgrade step in the
+/// changelog. Empty this list after a release.
+const INTENDED: &[&str] = &[
+    // It replaces the bound `'static`, and every such type is `Any`.
+    "trait tenure::store::Store gained Any",
+];
 
 pub(crate) fn check() -> Outcome {
     if output(&mut cargo("semver-checks --version")).is_none() {
