@@ -259,6 +259,8 @@ fn guess_what_was_meant(url: &str, scheme: &str) -> Option<String> {
     let port = match url.split_once("://") {
         Some(("tcp", address)) => port_of_bare_address(address.split('?').next()?).or(Some(6379)),
         Some(("tls", _)) => return Some("rediss://HOST:PORT".to_owned()),
+        // This is Celery's form.
+        Some(("sentinel", _)) => return Some("redis-sentinel://HOST,HOST/MASTER".to_owned()),
         _ => port_of_bare_address(url),
     };
     match port {
@@ -308,6 +310,7 @@ mod tests {
     fn a_bare_transport_leads_to_the_store_that_usually_has_its_port() {
         for (url, meant) in [
             ("tcp://cache:6380?database=2", "redis://"),
+            ("sentinel://a:26379;sentinel://b:26379", "redis-sentinel://"),
             ("tcp://cache", "redis://"),
             ("tls://cache:6380", "rediss://"),
             ("tcp://db:5432", "postgres://"),

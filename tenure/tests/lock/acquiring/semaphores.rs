@@ -113,13 +113,9 @@ async fn a_mismatch_between_semaphores_names_the_option() -> Result<()> {
     let fixed = |limit| client.semaphore("a", limit);
     for (first, second, ending) in [
         (fixed(2), fixed(5), "every caller must use `.resizable()`, or `--resizable` in the CLI"),
-        (resizable(&client, 2), fixed(2), "Add `.resizable()`, or `--resizable` in the CLI"),
-        (
-            fixed(2),
-            resizable(&client, 2),
-            "To switch to `resizable`, wait until the semaphore is idle, or use a new name",
-        ),
-        (client.lock("a"), resizable(&client, 2), "cannot be a resizable semaphore at the same time"),
+        (resizable(&client, 2), fixed(2), "add `.resizable()`, or `--resizable` in the CLI"),
+        (fixed(2), resizable(&client, 2), "Wait until the semaphore is idle, or use a new name"),
+        (client.lock("a"), resizable(&client, 2), "cannot be a rate limit or resizable semaphore at the same time"),
     ] {
         let guard = first.await?;
         let error = second.await.unwrap_err();

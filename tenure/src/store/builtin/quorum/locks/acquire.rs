@@ -328,7 +328,7 @@ impl Inner {
 
         self.count_loss_and_release(ballot, HomeEntry::GiveUp).await;
         let what = if ballot.op.permits.limit() == Permits::RESIZABLE && !self.is_ring {
-            "too few nodes of the quorum could vote, and a resizable semaphore needs all of them"
+            "too few nodes of the quorum could vote, and a rate limit or resizable semaphore needs all of them"
         } else {
             "too few nodes of the quorum could vote"
         };
