@@ -515,7 +515,43 @@ async fn only_the_latest_run_of_the_paired_slot_or_a_later_success_decides() {
         assert_eq!(fleet.starts_of("extract").len(), 3, "{pair:?}");
         let report = fleet.job("report").every(secs(PERIOD)).after("extract").timeout(secs(5));
         assert_eq!(once(report).await.is_ok(), may_start, "{pair:?}");
+        fleet.stop_all().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backfill_that_outlasts_the_history_does_not_hide_a_failed_retry() {
+    let mut fleet = Fleet::new(1);
+    fleet.sleep_until(2 * PERIOD - 5).await;
+    let is_broken = fleet.add("extract", 1, |job| job);
+    sleep(10).await;
+    is_broken.store(true, Relaxed);
+    fleet.job("extract").retry().await.unwrap();
+    sleep(5).await;
+
+    is_broken.store(false, Relaxed);
+    for _ in 0..100 {
+        fleet.job("extract").rerun(fleet.time(PERIOD)).await.unwrap();
+        sleep(2).await;
+    }
+    let history = fleet.job("extract").history().await.unwrap().unwrap();
+    assert!(history.runs.iter().all(|run| run.cause().is_none()), "the failure has left the history");
+    assert!(once(fleet.job("report").every(secs(PERIOD)).after("extract").timeout(secs(5))).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_backfill_does_not_block_the_followers_of_a_moved_job() {
+    let mut fleet = Fleet::new(1);
+    fleet.sleep_until(2 * PERIOD - 5).await;
+    let is_broken = fleet.add("extract", 1, |job| job);
+    sleep(10).await;
+    is_broken.store(true, Relaxed);
+    fleet.job("extract").rerun(fleet.time(PERIOD)).await.unwrap();
+    sleep(5).await;
+    fleet.stop_all().await;
+    fleet.add("extract", 1, |job| job.every(secs(6 * PERIOD)));
+    sleep(5).await;
+    assert_eq!(once(fleet.job("report").every(secs(100)).after("extract").timeout(secs(5))).await.unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]

@@ -172,3 +172,27 @@ async fn a_client_that_was_built_while_a_store_was_no_member_gets_its_notificati
     let before_the_next_renewal = secs(1);
     assert_eq!(tokio::time::timeout(before_the_next_renewal, guard.lost()).await, Ok(tenure::Loss::Gone));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_job_follows_its_predecessor_while_the_node_with_that_ones_history_is_down() {
+    let nodes = nodes(3);
+    let (ring, locks, _) = ring(&nodes, 3, 1);
+    let survives = |name: &String| ring.nodes_of(&key(name))[0] != nodes[0].name();
+    // With this many names, some have their history on the first node.
+    let names: Vec<String> = (0..24).map(|number| format!("job {number}")).filter(survives).collect();
+
+    for pair in names.chunks_exact(2) {
+        let extract = locks.job(&pair[0]).every(secs(1)).ttl(secs(2));
+        let _success = extract.run_once(|_| async { Ok(()) }).await.unwrap();
+        sleep(secs(1)).await;
+        let later_slot = extract.run_once(|_| async { Err("no luck".into()) }).await;
+        assert!(matches!(later_slot, Ok(tenure::job::Outcome::Failed(_))), "{later_slot:?}");
+
+        nodes[0].fault(Fault::Refuse);
+        let report = locks.job(&pair[1]).every(secs(600)).ttl(secs(2)).after(&pair[0]).timeout(secs(5));
+        let outcome = report.run_once(|_| async { Ok(()) }).await;
+        assert!(matches!(outcome, Ok(tenure::job::Outcome::Succeeded)), "{pair:?}: {outcome:?}");
+        nodes[0].fault(Fault::None);
+        sleep(secs(5)).await;
+    }
+}

@@ -9,7 +9,7 @@ use super::blocker::{Blocker, Waiter, Watched};
 use crate::base::error::Result;
 use crate::base::key::Key;
 use crate::client::client::Client;
-use crate::job::stored::companion::ReadFor;
+use crate::job::stored::companion::{ReadFor, unless_its_server_is_down};
 use crate::job::stored::info::is_running;
 use crate::job::stored::notes::is_unreadable;
 use crate::job::stored::pages::Pages;
@@ -44,8 +44,11 @@ impl Pairing {
         if run.has_succeeded() {
             return (run.rerun.is_some() || state.counts_as_success(run)).then_some(true);
         }
-        let is_extra_run = run.is_triggered() && run.rerun.is_none();
-        (!is_extra_run && (slot == self.paired || self.was_never_due)).then_some(false)
+        let is_for_paired_slot = match run.rerun {
+            Some(slot) => slot == self.paired,
+            None => !run.is_triggered() && (slot == self.paired || self.was_never_due),
+        };
+        is_for_paired_slot.then_some(false)
     }
 }
 
@@ -115,11 +118,22 @@ async fn has_succeeded(client: &Client, job: &Key, state: &State, pairing: Pairi
         return Ok(false);
     }
 
+    let runs = unless_its_server_is_down(client, job, || read_history(client, job)).await?.unwrap_or_default();
+    // An attempt whose end was recorded late can be there twice, and its success then wins.
+    if let Some((_, verdict)) = runs.iter().filter_map(|run| Some((run.id(), pairing.verdict(state, run)?))).max() {
+        return Ok(verdict);
+    }
+
+    // A long backfill pushes the paired slot's failure out of the history, but the state keeps its cause.
+    let is_backfill = |run: &RunRecord| run.slot == pairing.paired && run.rerun.is_some_and(|slot| slot < run.slot);
+    let has_failed = state.previous_failure.is_some() && state.run.as_ref().is_some_and(is_backfill);
+    Ok(has_ever_succeeded && !has_failed)
+}
+
+async fn read_history(client: &Client, job: &Key) -> Result<Vec<RunRecord>> {
     let mut runs: Vec<RunRecord> = Pages::read(client, job, ReadFor::Decision).await?.records().collect();
     mark_reruns(client, job, &mut runs, ReadFor::Decision).await?;
-    // An attempt whose end was recorded late can be there twice, and its success then wins.
-    let newest = runs.iter().filter_map(|run| Some((run.id(), pairing.verdict(state, run)?))).max();
-    Ok(newest.map_or(has_ever_succeeded, |(_, verdict)| verdict))
+    Ok(runs)
 }
 
 /// Describes a predecessor that isn't running.
