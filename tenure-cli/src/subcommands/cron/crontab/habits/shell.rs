@@ -49,7 +49,7 @@ pub(in crate::subcommands::cron::crontab) fn adapt(job: &mut Job, features: &mut
     {
         return Some(fault);
     }
-    rejected_pipefail(job, features).or_else(|| empty_variable(job, features))
+    rejected_pipefail(job, features).or_else(|| empty_variable(job, &job.written_command[..masked.len()], features))
 }
 
 /// Whether it's worth starting a process to check the syntax. A file can have thousands of lines.
@@ -92,12 +92,12 @@ fn sets_pipefail(script: &Script) -> bool {
 }
 
 /// In the name of a backup or a log, this lets runs overwrite each other's files.
-fn empty_variable(job: &Job, features: &mut Features) -> Option<String> {
+fn empty_variable(job: &Job, uncommented: &str, features: &mut Features) -> Option<String> {
     if !job.has_pipefail && !job.has_stand_in {
         return None;
     }
     let (name, replacement) = PORTABLE_VARIABLES.into_iter().find(|(name, _)| {
-        expands_without_setting(&job.written_command, name)
+        expands_without_setting(uncommented, name)
             && !job.has_variable(name)
             && !features.has(job.shell(), Feature::Variable(name))
     })?;
@@ -105,14 +105,15 @@ fn empty_variable(job: &Job, features: &mut Features) -> Option<String> {
 }
 
 fn expands_without_setting(command: &str, name: &str) -> bool {
-    // Single quotes leave the variable to another shell, and a sourced file may set it.
-    let expanded: String = command.split('\'').step_by(2).collect();
-    let sources_file = expanded.split([' ', ';', '(']).any(|word| word == "." || word == "source");
-    if sources_file || expanded.contains(&format!("{name}=")) {
+    // Single quotes and a backslash leave the variable to another shell, and a sourced file may set it.
+    let expanded = command.split('\'').step_by(2).collect::<String>().replace("\\$", "");
+    let assignment = format!("{name}=");
+    if expanded.split([' ', ';', '(']).any(|word| word == "." || word == "source" || word.starts_with(&assignment)) {
         return false;
     }
-    expanded.split('$').skip(1).any(|after_dollar| {
-        let after_name = after_dollar.trim_start_matches('{').strip_prefix(name);
-        after_name.is_some_and(|rest| !rest.starts_with(|letter: char| letter.is_alphanumeric() || letter == '_'))
+    expanded.split('$').skip(1).any(|after_dollar| match after_dollar.strip_prefix('{') {
+        // Any other form, such as `${UID:-0}`, may supply a value.
+        Some(in_braces) => in_braces.strip_prefix(name).is_some_and(|rest| rest.starts_with(['}', '%', '#'])),
+        None => after_dollar.split(|letter: char| !letter.is_alphanumeric() && letter != '_').next() == Some(name),
     })
 }
