@@ -181,7 +181,7 @@ async fn a_job_follows_its_predecessor_while_the_node_with_that_ones_history_is_
     // With this many names, some have their history on the first node.
     let names: Vec<String> = (0..24).map(|number| format!("job {number}")).filter(survives).collect();
 
-    for pair in names.chunks_exact(2) {
+    for pair in names.as_chunks::<2>().0 {
         let extract = locks.job(&pair[0]).every(secs(1)).ttl(secs(2));
         let _success = extract.run_once(|_| async { Ok(()) }).await.unwrap();
         sleep(secs(1)).await;
